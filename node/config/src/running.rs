@@ -135,44 +135,53 @@ impl Config {
         let keeps_encrypting = self.encryption.is_on() && encryption.is_on();
         let key_file_differs = self.encryption.key_file != encryption.key_file;
         let key_command_differs = self.encryption.key_command != encryption.key_command;
+        let key_source = if keeps_encrypting { encryption } else { &self.encryption };
+        let mut taken = self.clone();
+        taken.encryption = Encryption { data_key: self.encryption.data_key, ..key_source.clone() };
         let running = [
             ("encryption_key_file", keeps_encrypting && key_file_differs),
             ("encryption_key_command", keeps_encrypting && key_command_differs),
-            ("tls_cert_path", same_security && self.tls_cert_path != *tls_cert_path),
-            ("token_sha256", same_security && self.token_digest != *token_digest),
-            ("console", self.console != *console),
-            ("cors_origins", self.cors_origins != *cors_origins),
-            ("jwt_issuers", self.jwt_issuers != *jwt_issuers),
-            ("memory_bytes", !keeps_limit && self.memory_bytes != *memory_bytes),
-            ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
-            ("block_cache_bytes", self.block_cache_bytes != *block_cache_bytes),
-            ("value_cache_bytes", self.value_cache_bytes != *value_cache_bytes),
-            ("scrub_bytes_per_second", self.scrub_bytes_per_second != *scrub_bytes_per_second),
-            ("election_timeout_ms", self.election_timeout != *election_timeout),
-            ("heartbeat_interval_ms", self.heartbeat_interval != *heartbeat_interval),
-            ("evict_when_slow", self.evict_when_slow != *evict_when_slow),
-            ("leader_lease", self.leader_lease != *leader_lease),
-            ("leader_lease_ms", self.leader_lease_duration != *leader_lease_duration),
-            ("max_clock_drift_percent", self.max_clock_drift_percent != *max_clock_drift_percent),
-            ("request_timeout_ms", self.request_timeout != *request_timeout),
-            ("snapshot_ttl_ms", self.snapshot_ttl != *snapshot_ttl),
-            ("connections_max", self.connections_max != *connections_max),
-            ("connections_per_address_max", self.connections_per_address_max != *connections_per_address_max),
-            ("handshakes_per_address_max", self.handshakes_per_address_max != *handshakes_per_address_max),
-            ("log_file", self.log_file != *log_file),
-            ("log_level", self.log_level != *log_level),
-            ("audit_file", self.audit.file != audit.file),
-            ("audit_writes", self.audit.writes != audit.writes),
-            ("audit_reads", self.audit.reads != audit.reads),
-            ("audit_file_bytes", self.audit.file_bytes != audit.file_bytes),
-            ("audit_files", self.audit.files != audit.files),
-            ("trace_endpoint", self.traces.endpoint != traces.endpoint),
-            ("trace_headers", self.traces.headers != traces.headers),
+            ("tls_cert_path", same_security && take(&mut taken.tls_cert_path, tls_cert_path)),
+            ("token_sha256", same_security && take(&mut taken.token_digest, token_digest)),
+            ("console", take(&mut taken.console, console)),
+            ("cors_origins", take(&mut taken.cors_origins, cors_origins)),
+            ("jwt_issuers", take(&mut taken.jwt_issuers, jwt_issuers)),
+            ("memory_bytes", !keeps_limit && take(&mut taken.memory_bytes, memory_bytes)),
+            ("memtable_bytes", take(&mut taken.memtable_bytes, memtable_bytes)),
+            ("block_cache_bytes", take(&mut taken.block_cache_bytes, block_cache_bytes)),
+            ("value_cache_bytes", take(&mut taken.value_cache_bytes, value_cache_bytes)),
+            ("scrub_bytes_per_second", take(&mut taken.scrub_bytes_per_second, scrub_bytes_per_second)),
+            ("election_timeout_ms", take(&mut taken.election_timeout, election_timeout)),
+            ("heartbeat_interval_ms", take(&mut taken.heartbeat_interval, heartbeat_interval)),
+            ("evict_when_slow", take(&mut taken.evict_when_slow, evict_when_slow)),
+            ("leader_lease", take(&mut taken.leader_lease, leader_lease)),
+            ("leader_lease_ms", take(&mut taken.leader_lease_duration, leader_lease_duration)),
+            ("max_clock_drift_percent", take(&mut taken.max_clock_drift_percent, max_clock_drift_percent)),
+            ("request_timeout_ms", take(&mut taken.request_timeout, request_timeout)),
+            ("snapshot_ttl_ms", take(&mut taken.snapshot_ttl, snapshot_ttl)),
+            ("connections_max", take(&mut taken.connections_max, connections_max)),
+            (
+                "connections_per_address_max",
+                take(&mut taken.connections_per_address_max, connections_per_address_max),
+            ),
+            (
+                "handshakes_per_address_max",
+                take(&mut taken.handshakes_per_address_max, handshakes_per_address_max),
+            ),
+            ("log_file", take(&mut taken.log_file, log_file)),
+            ("log_level", take(&mut taken.log_level, log_level)),
+            ("audit_file", take(&mut taken.audit.file, &audit.file)),
+            ("audit_writes", take(&mut taken.audit.writes, &audit.writes)),
+            ("audit_reads", take(&mut taken.audit.reads, &audit.reads)),
+            ("audit_file_bytes", take(&mut taken.audit.file_bytes, &audit.file_bytes)),
+            ("audit_files", take(&mut taken.audit.files, &audit.files)),
+            ("trace_endpoint", take(&mut taken.traces.endpoint, &traces.endpoint)),
+            ("trace_headers", take(&mut taken.traces.headers, &traces.headers)),
             (
                 "trace_requests_per_second_max",
-                self.traces.requests_per_second_max != traces.requests_per_second_max,
+                take(&mut taken.traces.requests_per_second_max, &traces.requests_per_second_max),
             ),
-            ("trace_keys", self.traces.keys != traces.keys),
+            ("trace_keys", take(&mut taken.traces.keys, &traces.keys)),
         ];
         let waiting = [
             ("cluster_name", self.cluster_name != *cluster_name),
@@ -213,40 +222,11 @@ impl Config {
             keys.iter().filter(|(_, differs)| *differs).map(|(name, _)| *name).collect()
         };
         let differences = Differences { taken: names(&running), waiting: names(&waiting) };
-        let (tls_cert_path, token_digest) = match same_security {
-            true => (tls_cert_path.clone(), *token_digest),
-            false => (self.tls_cert_path.clone(), self.token_digest),
-        };
-        let key_source = if keeps_encrypting { encryption } else { &self.encryption };
-        let taken = Self {
-            encryption: Encryption { data_key: self.encryption.data_key, ..key_source.clone() },
-            tls_cert_path,
-            token_digest,
-            console: *console,
-            cors_origins: cors_origins.clone(),
-            jwt_issuers: jwt_issuers.clone(),
-            memory_bytes: if keeps_limit { self.memory_bytes } else { *memory_bytes },
-            memtable_bytes: *memtable_bytes,
-            block_cache_bytes: *block_cache_bytes,
-            value_cache_bytes: *value_cache_bytes,
-            scrub_bytes_per_second: *scrub_bytes_per_second,
-            election_timeout: *election_timeout,
-            heartbeat_interval: *heartbeat_interval,
-            leader_lease: *leader_lease,
-            evict_when_slow: *evict_when_slow,
-            leader_lease_duration: *leader_lease_duration,
-            max_clock_drift_percent: *max_clock_drift_percent,
-            request_timeout: *request_timeout,
-            snapshot_ttl: *snapshot_ttl,
-            connections_max: *connections_max,
-            connections_per_address_max: *connections_per_address_max,
-            handshakes_per_address_max: *handshakes_per_address_max,
-            log_file: log_file.clone(),
-            log_level: log_level.clone(),
-            audit: audit.clone(),
-            traces: traces.clone(),
-            ..self.clone()
-        };
         (taken, differences)
     }
+}
+
+/// Replaces a value with a newer one, and returns whether they differed.
+fn take<T: Clone + PartialEq>(own: &mut T, newer: &T) -> bool {
+    std::mem::replace(own, newer.clone()) != *newer
 }
