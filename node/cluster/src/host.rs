@@ -21,6 +21,12 @@ pub trait MetaGroup {
     /// The term and the applied state, if the replica is the leader.
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)>;
 
+    /// The applied state, for a request that only the leader may serve.
+    fn require_leader(&self) -> Result<Arc<MetaState>, Failure> {
+        let state = self.leader_state().map(|(_, state)| state);
+        state.ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))
+    }
+
     /// The replica's applied state, whether or not it leads, and the `ServedBy` for its responses.
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)>;
 

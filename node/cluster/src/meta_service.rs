@@ -156,9 +156,7 @@ impl MetaService {
                 reply
             }
             MetaChange::ReportRates(report) => {
-                let (_, state) = host
-                    .leader_state()
-                    .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+                let state = host.require_leader()?;
                 let rate_grants =
                     self.rates.borrow_mut().record(&report, |token| state.rate_of(token), self.runtime.now());
                 v1::ClusterChangeReply { rate_grants, ..Default::default() }
@@ -224,8 +222,7 @@ impl MetaService {
             Some(change) => drop(self.commit(group, &change).await.map_err(retryable)?),
             None => group.read_barrier(deadline).await?,
         }
-        let (_, state) =
-            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let state = group.require_leader()?;
         let state = v1::MetaSnapshot {
             record_slices: state.record_slices(),
             ..state.with_backup_records(Default::default())
@@ -242,8 +239,7 @@ impl MetaService {
         safeguard: Safeguard,
     ) -> Result<v1::ClusterChangeReply, Failure> {
         let _turn = self.requiring.lock().await;
-        let (_, state) =
-            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let state = group.require_leader()?;
         // The retry of an applied change must not fail because the nodes that it has stopped do not respond.
         let (lacking, reply) = match self.recall(group, id)? {
             Attempt::First(_) => {
@@ -298,8 +294,7 @@ impl MetaService {
     }
 
     fn recall(&self, group: &impl MetaGroup, id: Option<v1::ChangeId>) -> Result<Attempt, Failure> {
-        let (_, state) =
-            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let state = group.require_leader()?;
         repeats::recall(&state, id, self.clock.now_ms())
     }
 
@@ -324,9 +319,7 @@ impl MetaService {
         let mut last = Failure::unavailable("the cluster metadata changed concurrently too often: retry");
         let (mut attempts, mut is_confirmed) = (0, false);
         while attempts < ATTEMPTS_MAX {
-            let (_, state) = group
-                .leader_state()
-                .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+            let state = group.require_leader()?;
             let record = match repeats::recall(&state, id, self.clock.now_ms())? {
                 Attempt::First(record) => record.filter(|_| !is_trial),
                 Attempt::Repeated(reply) => return Ok(Committed { reply, is_repeated: true }),

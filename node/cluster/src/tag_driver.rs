@@ -96,9 +96,7 @@ impl TagDriver {
     ) -> Result<v1::ClusterChangeReply, Failure> {
         let (until, mut has_begun) = (self.runtime.now() + REQUEST_WAIT, false);
         loop {
-            let (_, state) = group
-                .leader_state()
-                .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+            let state = group.require_leader()?;
             match state.tag_phase() {
                 TagPhase::On => {
                     return Ok(v1::ClusterChangeReply { changed: has_begun, ..Default::default() });

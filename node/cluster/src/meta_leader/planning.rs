@@ -87,8 +87,7 @@ impl Rebalancer {
         group: &impl MetaGroup,
         dry_run: bool,
     ) -> Result<v1::ClusterChangeReply, Failure> {
-        let (_, state) =
-            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let state = group.require_leader()?;
         let mut health = self.monitor.health(&state, self.node.started_at());
         self.mark_unfit(&state, &mut health);
         let mut balanced = (*state).clone();
