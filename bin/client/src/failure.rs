@@ -131,6 +131,14 @@ impl Failure {
     }
 }
 
+/// Creates a [`Failure::Refused`] from the arguments of `format!`.
+macro_rules! refused {
+    ($($arguments:tt)*) => {
+        $crate::failure::Failure::Refused(format!($($arguments)*))
+    };
+}
+pub(crate) use refused;
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Krita(error)

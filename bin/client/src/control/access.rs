@@ -17,7 +17,7 @@ use super::changes::{submit_change, submit_removal};
 use super::{rates, secrets};
 use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::output::{Output, Printer, shown, with_bytes};
 
 const GRANT_HELP: &str = "\
@@ -268,9 +268,8 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
         Role::Show { name } => {
             let state = client.read_cluster(true)?;
             let role = state.roles.iter().find(|role| role.name == *name);
-            let role = role.ok_or_else(|| {
-                Failure::Refused(format!("role {name} does not exist, or this token may not manage it"))
-            })?;
+            let role =
+                role.ok_or_else(|| refused!("role {name} does not exist, or this token may not manage it"))?;
             let has_it = |token: &&v1::MetaToken| token.roles.contains(name);
             let tokens: Vec<&str> =
                 state.tokens.iter().filter(has_it).map(|token| token.name.as_str()).collect();

@@ -14,7 +14,7 @@ use super::survey::Survey;
 use super::waits::Waits;
 use crate::confirm;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 
 /// How long to wait for new nodes to start serving.
@@ -77,9 +77,7 @@ fn await_service(client: &Client, nodes: &[String]) -> Result {
                 Err(error) => error.to_string(),
             };
             if began.elapsed() > STARTUP_TIMEOUT {
-                return Err(Failure::Refused(format!(
-                    "timed out waiting for {node} to start serving: {state}"
-                )));
+                return Err(refused!("timed out waiting for {node} to start serving: {state}"));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -158,9 +156,7 @@ pub(super) fn destroy(target: &Target, name: Option<&str>, dry_run: bool, print:
         None if dry_run => {}
         Some(name) if name == own => {}
         Some(name) => {
-            return Err(Failure::Refused(format!(
-                "this cluster is named {own}, not {name}; nothing was changed"
-            )));
+            return Err(refused!("this cluster is named {own}, not {name}; nothing was changed"));
         }
         None => confirm::confirm_by_name(&what, own)?,
     }

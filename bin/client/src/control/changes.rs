@@ -16,7 +16,7 @@ use super::survey::{Survey, listed};
 use super::{EmptyArguments, MoveArguments, RetireArguments, Waiting};
 use crate::confirm::Consent;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 
@@ -55,7 +55,7 @@ fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32> {
     find_member(state, named).map(|member| member.node_number).ok_or_else(|| {
         let names: Vec<String> =
             state.members.iter().map(|member| member_name(state, member.node_number)).collect();
-        Failure::Refused(format!("unknown node {named}; the nodes are {}", names.join(", ")))
+        refused!("unknown node {named}; the nodes are {}", names.join(", "))
     })
 }
 
@@ -117,17 +117,17 @@ pub(super) fn retire(
     let (name, replicas) = (member_name(&state, number), replicas_on(&state, number));
     let survey = Survey::take(client)?;
     if survey.responds(number) {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "cannot retire {name}: it is still running; remove it with `kritactl node decommission {name}`"
-        )));
+        ));
     }
     let lost = survey.lost_without(number);
     if !lost.is_empty() && !accept_data_loss {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "cannot retire {name}: {} would permanently lose quorum; bring back another of their nodes, or recover \
              from the surviving replicas with `kritactl shard recover`",
             listed(&lost)
-        )));
+        ));
     }
     if arguments.consent.dry_run {
         dry_run_change(client, Trial::Retire(number))?;
@@ -239,7 +239,7 @@ pub(super) fn submit_removal(
         _ => unreachable!("no other change is a removal"),
     };
     if !exists {
-        return Err(Failure::Refused(format!("cannot {what}: it does not exist")));
+        return Err(refused!("cannot {what}: it does not exist"));
     }
     print.would(what)
 }
@@ -342,10 +342,7 @@ pub(super) fn set(
     }
     let Some(row) = SettingRow::named(name) else {
         let names: Vec<&str> = all_settings().iter().map(|row| row.name).chain([LEADER_ZONES]).collect();
-        return Err(Failure::Refused(format!(
-            "unknown setting {name}; the settings are {}",
-            names.join(", ")
-        )));
+        return Err(refused!("unknown setting {name}; the settings are {}", names.join(", ")));
     };
     let value = row.parse(value).map_err(Failure::Usage)?;
     let client = target.client()?;

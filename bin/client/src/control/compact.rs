@@ -10,7 +10,7 @@ use kritaclient::{Error, v1};
 use serde_json::{Value, json};
 
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 use crate::progress::Progress;
 
@@ -80,7 +80,7 @@ pub(super) fn run(target: &Target, arguments: &CompactArguments, print: &mut Pri
         }
         let report = Report { node: &member.node_id, outcome: &outcome, dry_run: arguments.dry_run };
         print.item(|out| writeln!(out, "{}", report.text()), || report.value())?;
-        let incomplete = || Failure::Refused(format!("the compaction of {} is incomplete", member.node_id));
+        let incomplete = || refused!("the compaction of {} is incomplete", member.node_id);
         let has_problems = report.error().is_some();
         failed = failed.or(outcome.err()).or_else(|| has_problems.then(incomplete));
     }
@@ -99,7 +99,7 @@ pub(super) fn choose(
             members.iter().filter(|member| member.node_id == *named).max_by_key(|it| it.node_number);
         let member =
             by_name.or_else(|| members.iter().find(|member| named.parse() == Ok(member.node_number)));
-        let unknown = || Failure::Refused(format!("no node is named {named}; see kritactl node list"));
+        let unknown = || refused!("no node is named {named}; see kritactl node list");
         members = vec![member.ok_or_else(unknown)?.clone()];
     }
     if let Some(shard) = arguments.shard {

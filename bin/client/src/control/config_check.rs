@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 
 /// The server's executable.
@@ -22,9 +22,7 @@ pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result {
         command.env_remove(name);
     }
     let checked = command.output().map_err(|error| {
-        Failure::Refused(format!(
-            "cannot run {NODE} to check the file: {error}. Install it next to this program or on PATH"
-        ))
+        refused!("cannot run {NODE} to check the file: {error}. Install it next to this program or on PATH")
     })?;
     let found = String::from_utf8_lossy(&checked.stdout).into_owned();
     let name = file.display().to_string();
@@ -39,7 +37,7 @@ pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result {
             json!({ "file": name, "valid": checked.status.success(), "found": problems })
         },
     )?;
-    if checked.status.success() { Ok(()) } else { Err(Failure::Refused(format!("{name} is refused"))) }
+    if checked.status.success() { Ok(()) } else { Err(refused!("{name} is refused")) }
 }
 
 /// Parses a line of the form "file:line:column: text", or a message without a position.

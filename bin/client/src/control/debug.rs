@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::control::files::{Folder, logs, master_keys, named};
 use crate::control::{Debug, FileArguments, json, lock, text};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 
 /// Runs a `kritactl debug` command.
@@ -64,10 +64,10 @@ fn refuse_if_in_use(files: &FileArguments) -> Result {
         return Ok(());
     }
     if !files.force {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "{} is in use by a running node: stop the node, or inspect it anyway with --force",
             path.display()
-        )));
+        ));
     }
     warn("these files are in use by a running node: concurrent writes may be reported as corruption");
     Ok(())
@@ -151,10 +151,10 @@ fn context(files: &FileArguments, folder: &Folder) -> Result<LogContext> {
         (None, Some(identity)) => Ok(identity.context()),
         (Some(nonce), Some(identity)) => Ok(LogContext { nonce, ..identity.context() }),
         (Some(nonce), None) => Ok(LogContext::with_nonce(nonce)),
-        (None, None) => Err(Failure::Refused(format!(
+        (None, None) => Err(refused!(
             "{}: cannot find the checksum seed: the directory has no readable manifest; pass the seed with --nonce",
             files.path.display()
-        ))),
+        )),
     }
 }
 

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::compact::{CompactArguments, POLL_INTERVAL, choose};
 use super::transactions::shards;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 use crate::progress::Progress;
 
@@ -58,9 +58,7 @@ pub(super) fn run(client: &Client, arguments: &CompactArguments, print: &mut Pri
         return Ok(());
     }
     let holders = holders.join(", ");
-    Err(Failure::Refused(format!(
-        "deleted data may remain on {holders}; remove the cause and run the command again"
-    )))
+    Err(refused!("deleted data may remain on {holders}; remove the cause and run the command again"))
 }
 
 /// Has every shard purged by its leader. Also returns the keys that the shards store for feeds and watches.
@@ -108,7 +106,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BT
         }
         std::thread::sleep(RETRY_INTERVAL);
     }
-    Err(Failure::Refused(format!("cannot erase: {}", problems.join("; "))))
+    Err(refused!("cannot erase: {}", problems.join("; ")))
 }
 
 /// Describes the watched keys that may be deleted data. A prefix of an existing key is in the files anyway.
@@ -140,12 +138,12 @@ fn erased_up_to_ms(purged: &[PurgedShard], older_than: Duration) -> Result<u64> 
     if held.is_empty() {
         return Ok(up_to_ms);
     }
-    Err(Failure::Refused(format!(
+    Err(refused!(
         "cannot erase: the change history of {} holds keys and values since {}, for watches, feeds or a \
          continuous backup; add --drop-history, or --older-than with more than the history's retention",
         shards(&Vec::from_iter(held)),
         format_time_ms(up_to_ms)
-    )))
+    ))
 }
 
 /// Has one node after the other rewrite its files, until one round finds all of them finished. Returns each node's
@@ -228,7 +226,7 @@ fn new_id() -> u64 {
 }
 
 fn unsettled(member: &v1::Member) -> Failure {
-    Failure::Refused(format!("{} keeps restarting or receiving replicas", member.node_id))
+    refused!("{} keeps restarting or receiving replicas", member.node_id)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use krita_runtime::encryption::{FileCipher, Keyring, MasterKeys, PLAINTEXT, Seal
 use krita_toolkit::key_source;
 
 use crate::control::FileArguments;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 
 /// A file that is open for reading.
 struct OpenFile {
@@ -82,7 +82,7 @@ pub(super) struct Folder {
 impl Folder {
     /// Fails unless all files can be decrypted, because the inspector would report the others as corrupt.
     pub(super) fn unlock(path: &Path, master: Option<&MasterKeys>) -> Result<Self> {
-        let refused = |why: &str| Failure::Refused(format!("cannot decrypt {}: {why}", path.display()));
+        let refused = |why: &str| refused!("cannot decrypt {}: {why}", path.display());
         let stored_names = list(path)?;
         let mut needed: BTreeSet<u32> = stored_names.iter().map(|name| parse_name(name).1).collect_tree();
         needed.remove(&PLAINTEXT);

@@ -12,7 +12,7 @@ use super::access::end_list;
 use super::feeds::label;
 use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::hangup::until_hangup;
 use crate::output::{Printer, with_bytes};
 use crate::progress::Progress;
@@ -134,7 +134,7 @@ fn wait(client: &Client, name: &str) -> Result<Index> {
     };
     let done = format!("the index was created; follow its build with `kritactl index show {name}`");
     match until_hangup(client, || client.wait_for_index_with(name, Duration::MAX, show)) {
-        None => Err(Failure::Refused(format!("stdout was closed; {done}"))),
+        None => Err(refused!("stdout was closed; {done}")),
         Some(Err(error @ Error::Unavailable(_))) => Err(Failure::Interrupted { error, done }),
         // The usual advice for this code concerns a write.
         Some(Err(error @ Error::IndexBuildFailed { .. })) => Err(Failure::Refused(error.to_string())),
@@ -143,8 +143,7 @@ fn wait(client: &Client, name: &str) -> Result<Index> {
 }
 
 fn existing(client: &Client, name: &str) -> Result<Index> {
-    let missing =
-        || Failure::Refused(format!("there is no index {name:?}; `kritactl index list` shows them"));
+    let missing = || refused!("there is no index {name:?}; `kritactl index list` shows them");
     client.index(name)?.ok_or_else(missing)
 }
 

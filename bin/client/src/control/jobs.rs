@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::changes::submit_change;
 use super::waits::Waits;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::hangup::until_hangup;
 use crate::note;
 use crate::output::{Printer, Style};
@@ -38,13 +38,8 @@ fn reports(client: &Client, state: &v1::MetaSnapshot) -> (Transfers, Waits) {
         if state.jobs.iter().any(is_active) { client.health().unwrap_or_default() } else { Vec::new() };
     let waits = Waits::of(&members);
     let replicas = members.into_iter().flat_map(|member| member.status).flat_map(|status| status.shards);
-    (
-        replicas
-            .filter_map(|replica| replica.transfer)
-            .map(|progress| (progress.job, progress))
-            .collect_tree(),
-        waits,
-    )
+    let transfers = replicas.filter_map(|replica| replica.transfer).map(|progress| (progress.job, progress));
+    (transfers.collect_tree(), waits)
 }
 
 /// Returns a job's transfer phase, if any, the amount of work done, and the total. For a transfer, the amounts are
@@ -174,8 +169,7 @@ pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Res
 /// Shows a transfer's progress until the job has ended, and then prints the job. Fails unless the job succeeded.
 pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result {
     let state = until_hangup(client, || poll_until_ended(client, number));
-    let state =
-        state.ok_or_else(|| Failure::Refused(format!("stdout was closed; {}", continues(number))))??;
+    let state = state.ok_or_else(|| refused!("stdout was closed; {}", continues(number)))??;
     let job = find(&state, number)?;
     print_job(&state, job, &Transfers::new(), &Waits::default(), print)?;
     check_success(job)
@@ -247,10 +241,7 @@ pub(super) fn follow(client: &Client, started: u64, is_ours: IsOurs<'_>) -> Resu
             let waits = waits.of_job(job);
             waits.report_new(&mut reported);
             if let Some(reason) = waits.blocked_for(BLOCKED_MAX) {
-                return Err(Failure::Refused(format!(
-                    "stopped waiting, but {}: {reason}",
-                    continues(job.job)
-                )));
+                return Err(refused!("stopped waiting, but {}: {reason}", continues(job.job)));
             }
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -261,9 +252,9 @@ pub(super) fn follow(client: &Client, started: u64, is_ours: IsOurs<'_>) -> Resu
 fn check_success(job: &v1::MetaJob) -> Result {
     match (job.job, job_state(job)) {
         (_, "done") => Ok(()),
-        (number, other) => Err(Failure::Refused(format!(
-            "job {number} has ended as {other}; see `kritactl job show {number}`"
-        ))),
+        (number, other) => {
+            Err(refused!("job {number} has ended as {other}; see `kritactl job show {number}`"))
+        }
     }
 }
 
@@ -273,9 +264,7 @@ fn continues(number: u64) -> String {
 
 fn find(state: &v1::MetaSnapshot, number: u64) -> Result<&v1::MetaJob> {
     state.jobs.iter().find(|job| job.job == number).ok_or_else(|| {
-        Failure::Refused(format!(
-            "job {number} not found: it does not exist, or finished too long ago to be listed"
-        ))
+        refused!("job {number} not found: it does not exist, or finished too long ago to be listed")
     })
 }
 

@@ -21,25 +21,14 @@ pub(super) fn may_stop(target: &Target, node: &str, print: &mut Printer<'_>) -> 
     let problem = survey.restart_problem(number);
     let stopped = interrupted_shards(client, survey, number)?;
     let may = stopped.is_empty() && problem.is_none();
-    print.result(
-        |out| match &problem {
-            Some(problem) => {
-                writeln!(out, "{name} must not stop now, because it might not start again: {problem}")
-            }
-            None if may => writeln!(out, "{name} may stop: every shard has a majority without it"),
-            None => writeln!(
-                out,
-                "{name} must not stop now: {} would have no up-to-date majority",
-                listed(&stopped)
-            ),
-        },
-        || {
-            let mut result =
-                json!({ "node_id": name, "node_number": number, "may_stop": may, "shards": stopped });
-            problem.iter().for_each(|problem| result["restart_problem"] = json!(problem));
-            result
-        },
-    )?;
+    let text = match &problem {
+        Some(problem) => format!("must not stop now, because it might not start again: {problem}"),
+        None if may => "may stop: every shard has a majority without it".to_owned(),
+        None => format!("must not stop now: {} would have no up-to-date majority", listed(&stopped)),
+    };
+    let mut result = json!({ "node_id": name, "node_number": number, "may_stop": may, "shards": stopped });
+    problem.iter().for_each(|problem| result["restart_problem"] = json!(problem));
+    print.line(format_args!("{name} {text}"), result)?;
     if may { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 

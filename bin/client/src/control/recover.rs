@@ -18,7 +18,7 @@ use super::RecoverArguments;
 use super::survey::Survey;
 use super::transactions::warn_of_half_applied;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 
@@ -178,10 +178,10 @@ fn lost_numbers(
         let number = member.map(|member| member.node_number).or_else(|| name.parse().ok());
         if number.is_none() && retired.is_empty() {
             let names: Vec<&str> = status.members.iter().map(|member| member.node_id.as_str()).collect();
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "unknown node {name}; the nodes are {}; specify any other node by its number",
                 names.join(", ")
-            )));
+            ));
         }
         lost.extend(retired.into_iter().chain(number));
     }
@@ -192,9 +192,9 @@ fn lost_numbers(
 fn refuse_if_running(survey: &Survey, lost: &BTreeSet<u32>) -> Result {
     let running = lost.iter().find(|number| survey.responds(**number)).map(|number| survey.name_of(*number));
     running.map_or(Ok(()), |name| {
-        Err(Failure::Refused(format!(
+        Err(refused!(
             "{name} is still running, so its data is not lost: omit it from --lost, or stop it permanently first"
-        )))
+        ))
     })
 }
 
@@ -205,13 +205,11 @@ fn survivors(client: &Client, status: &v1::ClusterStatusReply, lost: &BTreeSet<u
     for member in status.members.iter().filter(|member| !lost.contains(&member.node_number)) {
         let node = client.member_status(member, &status.cluster_id).map_err(|error| {
             let name = &member.node_id;
-            Failure::Refused(format!(
-                "cannot get the replica state of {name} ({error}): start the node, or add it to --lost"
-            ))
+            refused!("cannot get the replica state of {name} ({error}): start the node, or add it to --lost")
         })?;
         if !has_opened_all(&node) {
             let name = &member.node_id;
-            return Err(Failure::Refused(format!("{name} is still opening its replicas: try again shortly")));
+            return Err(refused!("{name} is still opening its replicas: try again shortly"));
         }
         for replica in node.shards {
             let left = Survivor { node: member.node_id.clone(), address: member.address.clone(), replica };

@@ -17,7 +17,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
 use super::access::format_time;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::{Output, Printer};
 
@@ -63,9 +63,7 @@ pub(super) fn rotate(
     match show(name, &secret, print) {
         // No other secret is valid, so stderr is the only way not to lose the token.
         Err(Failure::Io(error)) if keep.is_zero() && !secret.is_empty() => {
-            return Err(Failure::Refused(format!(
-                "cannot print the new secret of token {name}: {error}; it is {secret}"
-            )));
+            return Err(refused!("cannot print the new secret of token {name}: {error}; it is {secret}"));
         }
         shown => shown?,
     }

@@ -14,7 +14,7 @@ use super::changes::submit_change;
 use super::inventory::{map, name, names};
 use super::jobs;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 
 const SPLIT_HELP: &str = "\
@@ -135,7 +135,7 @@ pub(super) fn merge(target: &Target, arguments: &MergeArguments, print: &mut Pri
 
 /// The error for a shard number that is not in the shard map.
 pub(super) fn unknown(shard: u32) -> Failure {
-    Failure::Refused(format!("shard {shard} does not exist; see `kritactl shard list`"))
+    refused!("shard {shard} does not exist; see `kritactl shard list`")
 }
 
 fn run(

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::waits::Waits;
 use crate::confirm::Consent;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 
@@ -116,10 +116,10 @@ fn check_remaining(state: &v1::MetaSnapshot, keep: &[String]) -> Result {
     if remaining as u64 >= needed {
         return Ok(());
     }
-    Err(Failure::Refused(format!(
+    Err(refused!(
         "cannot shrink the cluster: each shard needs {needed} replicas, but --keep names only {remaining} of its \
          active nodes; keep more nodes, or lower replication_factor"
-    )))
+    ))
 }
 
 /// Decommissions the surplus members, and waits through outages until none is left. That includes a node that restarts
@@ -147,7 +147,7 @@ fn advance(client: &Client, keep: &[String], started: &mut BTreeMap<u32, String>
             note::say(format_args!("decommissioning {name}; `kritactl job list` shows the progress"));
             entry.insert(name);
         } else if member.state != DECOMMISSIONING {
-            return Err(Failure::Refused(format!("cannot remove {name}: its decommission was cancelled")));
+            return Err(refused!("cannot remove {name}: its decommission was cancelled"));
         }
     }
     Ok(surplus(&state, keep).count())

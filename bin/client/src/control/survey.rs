@@ -9,7 +9,7 @@ use kritaclient::admin::node_of_replica;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 
 /// The most shard numbers that a message lists. For the rest, it gives only a count.
 const NAMED_MAX: usize = 8;
@@ -59,7 +59,7 @@ impl Survey {
         let by_number = || members.iter().find(|member| named.parse() == Ok(member.node_number));
         by_name.or_else(by_number).map(|member| member.node_number).ok_or_else(|| {
             let names: Vec<&str> = members.iter().map(|member| member.node_id.as_str()).collect();
-            Failure::Refused(format!("unknown node {named}; the members are {}", names.join(", ")))
+            refused!("unknown node {named}; the members are {}", names.join(", "))
         })
     }
 }

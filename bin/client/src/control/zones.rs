@@ -9,7 +9,7 @@ use kritaclient::MemberHealth;
 use kritaclient::blocking::Client;
 use serde_json::{Value, json};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::output::Printer;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ pub(super) fn set(client: &Client, value: &str, dry_run: bool, print: &mut Print
     // After an error, submit the change anyway: the audit log must record a denied attempt.
     let report = client.zone_report();
     if matches!(report, Ok(None)) {
-        return Err(Failure::Refused(format!("cannot set {LEADER_ZONES}: upgrade all nodes first")));
+        return Err(refused!("cannot set {LEADER_ZONES}: upgrade all nodes first"));
     }
     let wanted = zones::parse(value);
     let changed = client.set_leader_zones(wanted.clone(), dry_run)?;

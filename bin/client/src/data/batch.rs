@@ -24,7 +24,7 @@ use super::idempotency;
 use super::lines::{bytes_of, object};
 use super::write::{check_cell, open, settled};
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::{Output, Printer, shown, with_bytes};
 use crate::print::record_fields;
@@ -70,7 +70,7 @@ pub(super) fn run(
         return Err(Failure::Refused(reason));
     }
     if atomicity == Atomicity::Transaction && operations.len() + checked + jobs == 0 {
-        return Err(Failure::Refused(format!("{} has no operations", file.display())));
+        return Err(refused!("{} has no operations", file.display()));
     }
     drop(keys);
     if atomicity == Atomicity::PerSlice && jobs > 0 {
@@ -176,12 +176,11 @@ const NO_GETS: &str =
 
 pub(crate) fn read(from: impl BufRead, name: &str) -> Result<AtomicBatch> {
     let from = as_lines(from, InputKind::Operations);
-    let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
+    let from = from.map_err(|error| refused!("{name}: {error}; nothing was applied"))?;
     let JsonLines { mut lines, is_table, .. } = from;
     let (mut batch, mut count) = (AtomicBatch::default(), 0);
-    let refused = |position: String, reason: &str| {
-        Failure::Refused(format!("{name}, {position}: {reason}; nothing was applied"))
-    };
+    let refused =
+        |position: String, reason: &str| refused!("{name}, {position}: {reason}; nothing was applied");
     loop {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),

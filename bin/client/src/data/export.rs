@@ -23,7 +23,7 @@ use super::import::{cluster_id_of, warn_about_missing_cluster_id};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 use crate::progress::Progress;
@@ -56,7 +56,7 @@ pub(super) fn run(
     let part = &destination.part;
     let begun = part::open_existing(part)?;
     check_existing_files(file, &destination, begun.is_some(), again)?;
-    let named = |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", part.display()));
+    let named = |error: io::Error| refused!("cannot write {}: {error}", part.display());
     let client = target.client()?;
     let (mut out, mut done) = match begun {
         Some(begun) if again.resume => resumed(begun, part, &header)?,
@@ -160,18 +160,16 @@ fn check_existing_files(
     let (name, part_name) = (file.display(), destination.part.display());
     match (again.restart, again.resume, destination.is_taken(), has_begun) {
         (true, _, _, _) | (false, false, false, false) | (false, true, _, true) => Ok(()),
-        (false, true, true, false) => {
-            Err(Failure::Refused(format!("cannot resume: {name} is already complete")))
-        }
+        (false, true, true, false) => Err(refused!("cannot resume: {name} is already complete")),
         (false, true, false, false) => {
-            Err(Failure::Refused(format!("cannot resume: {part_name} does not exist; omit --resume")))
+            Err(refused!("cannot resume: {part_name} does not exist; omit --resume"))
         }
-        (false, false, _, true) => Err(Failure::Refused(format!(
+        (false, false, _, true) => Err(refused!(
             "an interrupted export left {part_name}: continue with --resume, or start over with --restart"
-        ))),
-        (false, false, true, false) => Err(Failure::Refused(format!(
-            "{name} already exists: choose another name, or overwrite it with --restart"
-        ))),
+        )),
+        (false, false, true, false) => {
+            Err(refused!("{name} already exists: choose another name, or overwrite it with --restart"))
+        }
     }
 }
 
@@ -234,10 +232,10 @@ impl ExportProgress {
                     done.has_no_id = found.cluster_id.is_none();
                 }
                 Ok(Line::Header(found)) if is_first => {
-                    return Err(Failure::Refused(format!(
+                    return Err(refused!(
                         "it is an export of another cluster or prefix ({}); start over with --restart",
                         found.line()
-                    )));
+                    ));
                 }
                 Ok(Line::Pair(key, ..)) if !is_first && done.last.as_ref().is_none_or(|last| *last < key) => {
                     done.keys += 1;
@@ -254,13 +252,12 @@ impl ExportProgress {
 
 /// Truncates an interrupted export after its last complete line, and positions the file there.
 fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, ExportProgress)> {
-    let named =
-        |error: io::Error| Failure::Refused(format!("cannot resume from {}: {error}", part.display()));
+    let named = |error: io::Error| refused!("cannot resume from {}: {error}", part.display());
     let done = match ExportProgress::of(BufReader::new(&file), header) {
         Ok(done) => done,
         Err(Failure::Io(error)) => return Err(named(error)),
         Err(Failure::Refused(reason)) => {
-            return Err(Failure::Refused(format!("cannot resume from {}: {reason}", part.display())));
+            return Err(refused!("cannot resume from {}: {reason}", part.display()));
         }
         Err(other) => return Err(other),
     };

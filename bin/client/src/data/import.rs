@@ -41,7 +41,7 @@ use super::source::ImportReader;
 use super::spaces::Spaces;
 use super::write::open;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::{Printer, shown};
 use crate::progress::Progress;
@@ -130,10 +130,11 @@ pub(super) fn run(
     }
     import.put_file(&mut rest, state, &state_file, &name)?;
     if import.keys != found.pairs {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "{name} changed during the import: {} keys were written, but it had {}; start over with --restart",
-            import.keys, found.pairs
-        )));
+            import.keys,
+            found.pairs
+        ));
     }
     remove(&state_file)?;
     report(print, file, &found, false)
@@ -146,13 +147,13 @@ fn open_stdin(columns: &Columns) -> Result<ImportReader<'static>> {
     }
     let mut input = Vec::new();
     let read = io::stdin().lock().take(INFERRED_STDIN_BYTES_MAX + 1).read_to_end(&mut input);
-    read.map_err(|error| Failure::Refused(format!("cannot read stdin: {error}; nothing was imported")))?;
+    read.map_err(|error| refused!("cannot read stdin: {error}; nothing was imported"))?;
     if input.len() as u64 > INFERRED_STDIN_BYTES_MAX {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "cannot infer types from more than {} MiB of stdin: import a file, or declare the types with --type; \
              nothing was imported",
             INFERRED_STDIN_BYTES_MAX >> 20
-        )));
+        ));
     }
     let columns = with_inferred_types(input.as_slice(), columns, "stdin");
     ImportReader::open(Cursor::new(input), &columns, "stdin")
@@ -174,18 +175,18 @@ fn check_last_key_exists(client: &Client, begun: &State, name: &str) -> Result {
     match client.get(last.clone()) {
         // A write-only token cannot read the key, so the check is skipped.
         Ok(Some(_)) | Err(Error::Denied(_)) => Ok(()),
-        Ok(None) => Err(Failure::Refused(format!(
+        Ok(None) => Err(refused!(
             "cannot resume: the key {} was imported from {name} but has since been deleted; start over with --restart",
             shown(last)
-        ))),
+        )),
         Err(error) => Err(error.into()),
     }
 }
 
 fn changed(name: &str) -> Failure {
-    Failure::Refused(format!(
+    refused!(
         "cannot resume: {name}, the flags or the cluster changed since the import started; start over with --restart"
-    ))
+    )
 }
 
 fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: bool) -> Result {
@@ -207,14 +208,12 @@ fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: 
 fn length(file: &Path) -> Result<u64> {
     match open(file)?.metadata() {
         Ok(found) if found.is_file() => Ok(found.len()),
-        Ok(found) if found.is_dir() => {
-            Err(Failure::Refused(format!("{} is a directory: specify a file", file.display())))
-        }
-        Ok(_) => Err(Failure::Refused(format!(
+        Ok(found) if found.is_dir() => Err(refused!("{} is a directory: specify a file", file.display())),
+        Ok(_) => Err(refused!(
             "{} is not a regular file: read it from stdin with `import - < {0}`",
             file.display()
-        ))),
-        Err(error) => Err(Failure::Refused(format!("cannot read {}: {error}", file.display()))),
+        )),
+        Err(error) => Err(refused!("cannot read {}: {error}", file.display())),
     }
 }
 
@@ -223,14 +222,12 @@ fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>> {
     let name = state_file.display();
     match (again.resume, again.restart, state_file.exists()) {
         (true, _, true) => State::read(state_file).map(Some),
-        (true, _, false) => {
-            Err(Failure::Refused(format!("cannot resume: {name} does not exist; omit --resume")))
-        }
+        (true, _, false) => Err(refused!("cannot resume: {name} does not exist; omit --resume")),
         (false, true, _) => remove(state_file).map(|()| None),
         (false, false, false) => Ok(None),
-        (false, false, true) => Err(Failure::Refused(format!(
+        (false, false, true) => Err(refused!(
             "an interrupted import left {name}: continue with --resume, or start over with --restart"
-        ))),
+        )),
     }
 }
 
@@ -252,7 +249,7 @@ fn remove(state_file: &Path) -> Result {
     match fs::remove_file(state_file) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(Failure::Refused(format!("cannot remove {}: {error}", state_file.display()))),
+        Err(error) => Err(refused!("cannot remove {}: {error}", state_file.display())),
     }
 }
 
@@ -352,7 +349,7 @@ impl<'c> Import<'c> {
         name: &str,
     ) -> Result {
         let unwritable = |error: io::Error, then: String| {
-            Failure::Refused(format!("cannot write {}: {error}; {then}", state_file.display()))
+            refused!("cannot write {}: {error}; {then}", state_file.display())
         };
         state.digest = Some(self.digest_so_far());
         state.write(state_file).map_err(|error| {
@@ -418,10 +415,7 @@ impl<'c> Import<'c> {
         if !is_complete {
             let except =
                 if self.counters.iter().next().is_some() { ", except for spread counters" } else { "" };
-            return Err(Failure::Refused(format!(
-                "{name} is truncated; the {} keys in it were imported{except}",
-                self.keys
-            )));
+            return Err(refused!("{name} is truncated; the {} keys in it were imported{except}", self.keys));
         }
         self.counters.check_selected_by(source.exported_prefix()).map_err(Failure::Refused)?;
         if !self.overwrite {
@@ -504,9 +498,8 @@ impl State {
     }
 
     fn read(path: &Path) -> Result<Self> {
-        let unreadable = |reason: String| {
-            Failure::Refused(format!("cannot read {}: {reason}; start over with --restart", path.display()))
-        };
+        let unreadable =
+            |reason: String| refused!("cannot read {}: {reason}; start over with --restart", path.display());
         let text = fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
         let value: Value = serde_json::from_str(&text).map_err(|error| unreadable(error.to_string()))?;
         let number = |name: &str| {

@@ -12,7 +12,7 @@ use kritaclient::{Error, ReadOptions, ScanOptions};
 
 use super::lines::Line;
 use super::source::ImportReader;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::shown;
 
 /// Each key's last value and deadline.
@@ -106,11 +106,11 @@ pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<BTreeM
 /// Fails if there is a key that would be replaced. `imported` keys have been written.
 pub(super) fn refuse(replaced: Option<&Bytes>, imported: u64) -> Result {
     let Some(key) = replaced else { return Ok(()) };
-    Err(Failure::Refused(format!(
+    Err(refused!(
         "the key \"{}\" exists with another value or TTL: replace existing keys with --overwrite, or choose another \
          --key-prefix; {imported} keys were imported",
         shown(key)
-    )))
+    ))
 }
 
 fn unreadable(error: Error) -> Failure {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::output::Printer;
 
 macro_rules! embedded {
@@ -34,8 +34,7 @@ pub(super) fn write(directory: &Path, print: &mut Printer<'_>) -> Result {
     // Print the paths only after all files are written, so that a closed pipe cannot end the command early.
     for (name, text) in FILES {
         let path = directory.join(name);
-        write_file(&path, text)
-            .map_err(|error| Failure::Refused(format!("cannot write {}: {error}", path.display())))?;
+        write_file(&path, text).map_err(|error| refused!("cannot write {}: {error}", path.display()))?;
     }
     for (name, _) in FILES {
         let path = directory.join(name).display().to_string();

@@ -16,7 +16,7 @@ use rustyline::{Config, Context, Editor, Helper};
 use super::decode::{NOT_UTF8, Text};
 use super::{Command, execute};
 use crate::connection::Target;
-use crate::failure::{Failure, Result, tell};
+use crate::failure::{Failure, Result, refused, tell};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::start::try_matches;
@@ -67,17 +67,15 @@ pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result {
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
         return at_a_prompt(target, output, print);
     }
-    let refused = |error: io::Error| Failure::Refused(format!("stdin: {error}"));
+    let refused = |error: io::Error| refused!("stdin: {error}");
     // Stdin is not locked for the whole loop: if it is a terminal, a command may prompt or read from it.
     let lines = Text::of_lines(BufReader::new(io::stdin())).and_then(Text::into_lines).map_err(refused)?;
     let mut is_stdout_open = true;
     for (number, line) in (1_u64..).zip(lines.split(b'\n')) {
         let line = String::from_utf8(line.map_err(refused)?)
-            .map_err(|_| Failure::Refused(format!("line {number}: {NOT_UTF8}; the line was not run")))?;
+            .map_err(|_| refused!("line {number}: {NOT_UTF8}; the line was not run"))?;
         if !is_stdout_open && has_command(&line) {
-            return Err(Failure::Refused(format!(
-                "stdout was closed: line {number} and all later lines were not run"
-            )));
+            return Err(refused!("stdout was closed: line {number} and all later lines were not run"));
         }
         let ended = match run_line(&line, target, output, print) {
             Ok(Next::More) => print.flush().map_err(Failure::from),
@@ -100,7 +98,7 @@ fn has_command(line: &str) -> bool {
 }
 
 fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Result {
-    let unusable = |error: ReadlineError| Failure::Refused(format!("cannot use the terminal: {error}"));
+    let unusable = |error: ReadlineError| refused!("cannot use the terminal: {error}");
     let config = Config::builder()
         .max_history_size(HISTORY_MAX)
         .map_err(unusable)?
@@ -137,7 +135,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
     if let Some(file) = &history
         && let Err(error) = editor.save_history(file)
     {
-        return Err(Failure::Refused(format!("cannot save the history to {}: {error}", file.display())));
+        return Err(refused!("cannot save the history to {}: {error}", file.display()));
     }
     Ok(())
 }

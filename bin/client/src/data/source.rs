@@ -9,7 +9,7 @@ use krita_toolkit::queues;
 use super::forms::{Columns, InputKind, JsonLines, as_lines, reject_dropped};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 
 /// A file that is being read.
 pub(crate) struct ImportReader<'r> {
@@ -27,7 +27,7 @@ impl<'r> ImportReader<'r> {
     /// The file cannot be read or is not text.
     pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self> {
         let formed = as_lines(from, InputKind::Pairs(columns.clone()))
-            .map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was imported")))?;
+            .map_err(|error| refused!("{name}: {error}; nothing was imported"))?;
         Ok(Self { formed, columns: columns.clone(), name: name.to_owned(), exported_prefix: Bytes::new() })
     }
 
@@ -44,7 +44,7 @@ impl<'r> ImportReader<'r> {
             progress(self.offset());
         }
         let name = &self.name;
-        let refused = |reason: String| Failure::Refused(format!("{name}: {reason}; nothing was imported"));
+        let refused = |reason: String| refused!("{name}: {reason}; nothing was imported");
         order.end().map_err(refused)?;
         counters.check_selected_by(&self.exported_prefix).map_err(refused)?;
         Ok(order)
@@ -125,7 +125,7 @@ impl<'r> ImportReader<'r> {
             0 => "nothing was imported".to_owned(),
             keys => format!("{keys} keys from earlier lines were imported"),
         };
-        Failure::Refused(format!("{}, {}: {reason}; {done}", self.name, self.formed.lines.position()))
+        refused!("{}, {}: {reason}; {done}", self.name, self.formed.lines.position())
     }
 }
 

@@ -16,7 +16,7 @@ use super::lines::DEADLINE;
 use super::part;
 use super::rows::EXPORT_COLUMNS;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 
@@ -40,19 +40,17 @@ pub(super) fn export(
     let name = file.display().to_string();
     let destination = Destination::of(file)?;
     if destination.is_taken() && !replaces {
-        return Err(Failure::Refused(format!(
-            "{name} already exists: choose another name, or overwrite it with --restart"
-        )));
+        return Err(refused!("{name} already exists: choose another name, or overwrite it with --restart"));
     }
     let part = &destination.part;
-    let named = |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", part.display()));
+    let named = |error: io::Error| refused!("cannot write {}: {error}", part.display());
     let begun = part::open_existing(part)?;
     if !replaces && begun.as_ref().is_some_and(is_resumable) {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "an interrupted export left {}: continue with --resume and without --csv, or start over with \
              --restart",
             part.display()
-        )));
+        ));
     }
     let out = destination.emptied(begun)?;
     let mut attempt = 1;
@@ -95,10 +93,10 @@ fn write_table(
     for item in exported(target.client()?, prefix, None, consistency) {
         let (raw_key, record) = item.map_err(failure_of)?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "cannot export key {:?} as CSV: the key or its value is not UTF-8; omit --csv",
                 String::from_utf8_lossy(&raw_key)
-            )));
+            ));
         };
         let row = [guarded_key(key), guarded_value(value), record.version.to_string()];
         let deadline = record.deadline.map(|deadline| deadline.at_ms().to_string());

@@ -18,7 +18,7 @@ use kritaclient::{
 use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
 use super::{condition_failed, idempotency};
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::Printer;
 use crate::print;
@@ -170,7 +170,7 @@ fn read_bounded(from: impl Read) -> io::Result<Bytes> {
 
 /// Opens a file that was named on the command line.
 pub(super) fn open(path: &Path) -> Result<File> {
-    File::open(path).map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))
+    File::open(path).map_err(|error| refused!("cannot read {}: {error}", path.display()))
 }
 
 #[cfg(test)]

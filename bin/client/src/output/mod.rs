@@ -188,8 +188,7 @@ impl<'w> Printer<'w> {
     /// # Errors
     /// The output cannot be written.
     pub fn end_list(&mut self) -> io::Result<()> {
-        let table = std::mem::take(&mut self.table);
-        table.end(self.out, self.style)?;
+        std::mem::take(&mut self.table).end(self.out, self.style)?;
         if std::mem::take(&mut self.items) == 0 && self.output == Output::Yaml {
             writeln!(self.out, "[]")?;
         }

@@ -161,17 +161,11 @@ fn padded<'c>(cells: impl Iterator<Item = (&'c str, usize)>) -> String {
 /// Prints one result: its scalar fields as one row, and each nested list or object as its own table.
 pub(super) fn whole(out: &mut dyn Write, value: &Value, style: Style) -> io::Result<()> {
     let Value::Object(object) = value else {
-        let mut table = Table::default();
-        for row in value.as_array().unwrap_or(&vec![value.clone()]) {
-            table.add(out, row, style)?;
-        }
-        return table.end(out, style);
+        return table_of(out, value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice), style);
     };
     let mut is_first = true;
     if object.values().any(|value| !is_nested(value)) {
-        let mut own = Table::default();
-        own.add(out, value, style)?;
-        own.end(out, style)?;
+        table_of(out, std::slice::from_ref(value), style)?;
         is_first = false;
     }
     for (name, rows) in object {
@@ -185,13 +179,15 @@ pub(super) fn whole(out: &mut dyn Write, value: &Value, style: Style) -> io::Res
         }
         is_first = false;
         writeln!(out, "{name}")?;
-        let mut table = Table::default();
-        for row in &rows {
-            table.add(out, row, style)?;
-        }
-        table.end(out, style)?;
+        table_of(out, &rows, style)?;
     }
     Ok(())
+}
+
+fn table_of(out: &mut dyn Write, rows: &[Value], style: Style) -> io::Result<()> {
+    let mut table = Table::default();
+    rows.iter().try_for_each(|row| table.add(out, row, style))?;
+    table.end(out, style)
 }
 
 /// Prints a result's fields separated by tabs. If it contains lists of rows, prints a line for each row instead.

@@ -15,7 +15,7 @@ use super::steps::Steps;
 use super::{AuthorityArguments, day};
 use crate::certificates::Certificate;
 use crate::confirm::Consent;
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::save::Secrecy;
@@ -27,10 +27,7 @@ const OLD_KEY_FILE: &str = "ca.key.old";
 pub(super) fn make(folder: &Path, arguments: &AuthorityArguments, print: &mut Printer<'_>) -> Result {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if path.exists() {
-        return Err(Failure::Refused(format!(
-            "{} already exists: to replace this CA, begin with --add",
-            path.display()
-        )));
+        return Err(refused!("{} already exists: to replace this CA, begin with --add", path.display()));
     }
     let made = new_authority(AUTHORITY_NAME, arguments)?;
     let mut steps = Steps::default();
@@ -49,12 +46,12 @@ pub(super) fn add(folder: &Path, arguments: &AuthorityArguments, print: &mut Pri
     let known = &all[..all.len() - usize::from(was_interrupted)];
     // If `ca.key` is lost, the current replacement cannot be finished, so another CA may be added.
     if known.len() > 1 && key.exists() {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "{} already contains {} CAs: finish the current CA replacement first, with `kritactl cert renew` and \
              `kritactl cert authority --drop-old`",
             folder.join(CA_CERTIFICATE_FILE).display(),
             known.len()
-        )));
+        ));
     }
     let is_free = |name: &String| all.iter().all(|authority| authority.name != *name);
     let numbered = (2..).map(|number| format!("{AUTHORITY_NAME} {number}"));
@@ -94,11 +91,11 @@ pub(super) fn drop_old(folder: &Path, confirmation: Consent, print: &mut Printer
     for copy in &copies {
         let pairs = certificate_pairs(copy, &authorities)?;
         if let Some(one) = pairs.iter().find(|one| !one.certificate.is_signed_by(&own)) {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "cannot drop the old CA: {} is still signed by it. Run `kritactl cert renew` first, and copy the \
                  renewed certificates to the nodes",
                 one.path.display()
-            )));
+            ));
         }
     }
     let mut steps = Steps::default();
@@ -123,7 +120,7 @@ pub(super) fn drop_old(folder: &Path, confirmation: Consent, print: &mut Printer
 
 fn new_authority(name: &str, arguments: &AuthorityArguments) -> Result<certificates::CertifiedKey> {
     certificates::authority(name, validity(arguments.expires))
-        .map_err(|error| Failure::Refused(format!("cannot create a CA: {error}")))
+        .map_err(|error| refused!("cannot create a CA: {error}"))
 }
 
 fn until(pem: &str) -> String {

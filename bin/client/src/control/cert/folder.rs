@@ -14,7 +14,7 @@ use kritaclient::profile::folder_of as folder_of_profile;
 use super::{day, now};
 use crate::certificates::{Certificate, Role};
 use crate::connection::ConnectionArguments;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::profile;
 
 /// The CA's private key.
@@ -54,23 +54,23 @@ pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) 
 }
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
-    read_pem(path).map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))
+    read_pem(path).map_err(|error| refused!("cannot read {}: {error}", path.display()))
 }
 
 /// The certificates of a file.
 pub(super) fn certificates_of(path: &Path) -> Result<Vec<Certificate>> {
-    Certificate::all(&read(path)?).map_err(|reason| Failure::Refused(format!("{} {reason}", path.display())))
+    Certificate::all(&read(path)?).map_err(|reason| refused!("{} {reason}", path.display()))
 }
 
 /// The CAs in a directory's `ca.crt`.
 pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>> {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if !path.exists() {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "{} does not exist: run this command where `kritad init` was run, or specify the certificate directory. \
              To create a CA, run `kritactl cert authority`",
             path.display()
-        )));
+        ));
     }
     certificates_of(&path)
 }
@@ -117,7 +117,7 @@ pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
 
 /// The `.crt` files in a directory: `ca.crt` first, then the others by name.
 pub(super) fn certificate_files(folder: &Path) -> Result<Vec<PathBuf>> {
-    let failed = |error| Failure::Refused(format!("cannot read {}: {error}", folder.display()));
+    let failed = |error| refused!("cannot read {}: {error}", folder.display());
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
@@ -161,34 +161,34 @@ impl Signer {
         let authorities = authorities(folder)?;
         let path = folder.join(AUTHORITY_KEY_FILE);
         if !path.exists() {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "cannot sign: {} does not exist. Run this command where `kritad init` was run, or specify the \
                  directory with the CA key. If the key is lost, create a new CA with `kritactl cert authority --add`",
                 path.display()
-            )));
+            ));
         }
         let key = read(&path)?;
         let mut own = None;
         for authority in &authorities {
             let has = authority.has_key(&key);
-            if has.map_err(|reason| Failure::Refused(format!("{} {reason}", path.display())))? {
+            if has.map_err(|reason| refused!("{} {reason}", path.display()))? {
                 own = Some(authority.clone());
             }
         }
         let Some(own) = own else {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "{} does not match any CA in {CA_CERTIFICATE_FILE} in the same directory: restore the correct key",
                 path.display()
-            )));
+            ));
         };
         let authority = certificates::Authority::new(&own.pem, &String::from_utf8_lossy(&key))
-            .map_err(|error| Failure::Refused(format!("cannot sign with {}: {error}", path.display())))?;
+            .map_err(|error| refused!("cannot sign with {}: {error}", path.display()))?;
         if own.until <= now() {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "the CA in {} expired on {}: create a new one with `kritactl cert authority --add`",
                 folder.display(),
                 day(own.until)
-            )));
+            ));
         }
         Ok(Self { authorities, own, authority })
     }
@@ -204,7 +204,7 @@ impl Signer {
             },
             Err(error) => error.to_string(),
         };
-        Err(Failure::Refused(format!("cannot sign with the CA \"{}\": {reason}", self.own.subject)))
+        Err(refused!("cannot sign with the CA \"{}\": {reason}", self.own.subject))
     }
 
     /// Returns the validity period of a new certificate. It starts now and lasts `length`, or as long as possible if

@@ -11,7 +11,7 @@ use super::steps::Steps;
 use super::{ClientArguments, NodeArguments, SigningArguments, day};
 use crate::certificates::{Certificate, check_hosts};
 use crate::confirm::Consent;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 use crate::save::Secrecy;
 
@@ -31,7 +31,7 @@ pub(super) fn node(
     let made = signer
         .authority
         .node(hosts, None, validity)
-        .map_err(|error| Failure::Refused(format!("cannot create a certificate for these names: {error}")))?;
+        .map_err(|error| refused!("cannot create a certificate for these names: {error}"))?;
     signer.verify(&made, ANY_NODE)?;
     let about = format!("for {}, valid until {}", hosts.join(", "), day(validity.until));
     let names = [NODE_CERTIFICATE_FILE, NODE_KEY_FILE];
@@ -60,7 +60,7 @@ pub(super) fn client(
     let made = signer
         .authority
         .client(name, None, validity)
-        .map_err(|error| Failure::Refused(format!("cannot create a certificate: {error}")))?;
+        .map_err(|error| refused!("cannot create a certificate: {error}"))?;
     signer.verify(&made, Holder::Client)?;
     let about = format!("valid until {}", day(validity.until));
     let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
@@ -82,10 +82,7 @@ fn put(
     if !ca.exists() {
         steps.make(&ca, &Certificate::pem_of(&signer.authorities), Secrecy::Public, "");
     } else if !authorities(folder)?.contains(&signer.own) {
-        return Err(Failure::Refused(format!(
-            "{} does not contain the signing CA: choose another directory",
-            ca.display()
-        )));
+        return Err(refused!("{} does not contain the signing CA: choose another directory", ca.display()));
     }
     steps.make(&folder.join(key), &made.key, Secrecy::Secret, "");
     steps.make(&folder.join(certificate), &made.certificate, Secrecy::Public, about);

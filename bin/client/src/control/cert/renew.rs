@@ -13,7 +13,7 @@ use super::folder::{
 use super::steps::Steps;
 use super::{RenewArguments, day};
 use crate::certificates::{Certificate, check_hosts};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 use crate::output::{Output, Printer};
 use crate::save::Secrecy;
@@ -27,10 +27,10 @@ pub(super) fn renew(folder: &Path, arguments: &RenewArguments, print: &mut Print
         all.extend(certificate_pairs(folder, &signer.authorities)?);
     }
     if all.is_empty() {
-        return Err(Failure::Refused(format!(
+        return Err(refused!(
             "nothing to renew: {} contains no certificate with its key. Create one with `kritactl cert node`",
             folder.display()
-        )));
+        ));
     }
     let mut steps = Steps::default();
     let is_same =
@@ -70,7 +70,7 @@ fn plan(
     };
     let made = made.map_err(|error| {
         let advice = "use --new-key to generate a new key";
-        Failure::Refused(format!("cannot create a certificate for {}: {error}; {advice}", key_path.display()))
+        refused!("cannot create a certificate for {}: {error}; {advice}", key_path.display())
     })?;
     signer.verify(&made, holder)?;
     for copy in copies {

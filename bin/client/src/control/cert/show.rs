@@ -11,7 +11,7 @@ use serde_json::json;
 use super::folder::{ANY_NODE, certificate_files, certificates_of, is_for_node};
 use super::{DAY_S, day, now, timestamp};
 use crate::certificates::{Certificate, Role};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::{Printer, shown};
 
 /// Where the current time falls relative to a certificate's validity period.
@@ -60,7 +60,7 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
     for path in paths {
         let files = if path.is_dir() { certificate_files(path)? } else { vec![path.clone()] };
         if files.is_empty() {
-            return Err(Failure::Refused(format!("{} contains no .crt files", path.display())));
+            return Err(refused!("{} contains no .crt files", path.display()));
         }
         for file in files {
             let beside = file.with_file_name(CA_CERTIFICATE_FILE);
@@ -72,15 +72,8 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
                 let is_trusted = authorities.as_ref().map(|them| certificate.is_vouched_for(them, &all));
                 let state = State::of(certificate, now, within);
                 is_healthy &= state == State::Valid && is_trusted != Some(false);
-                print_certificate(
-                    &file,
-                    certificate,
-                    state,
-                    is_trusted,
-                    &std::mem::take(&mut findings),
-                    now,
-                    print,
-                )?;
+                let findings = std::mem::take(&mut findings);
+                print_certificate(&file, certificate, state, is_trusted, &findings, now, print)?;
             }
         }
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use crate::confirm::Consent;
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::output::Printer;
 use crate::save::{self, Secrecy};
 
@@ -56,21 +56,16 @@ impl Steps {
     pub(super) fn apply(self, confirmation: Consent, print: &mut Printer<'_>) -> Result<bool> {
         let is_made = |step: &&Step| matches!(step.change, Change::Make(..));
         if let Some(step) = self.0.iter().filter(is_made).find(|step| step.path.exists()) {
-            return Err(Failure::Refused(format!(
+            return Err(refused!(
                 "{} already exists and was not changed: choose another directory, or use `kritactl cert renew`",
                 step.path.display()
-            )));
+            ));
         }
-        let changed = self.0.iter().filter(|step| !is_made(step)).count();
-        if changed > 0 {
-            let files = if changed == 1 { "file" } else { "files" };
-            let names: Vec<String> = self
-                .0
-                .iter()
-                .filter(|step| !is_made(step))
-                .map(|step| step.path.display().to_string())
-                .collect();
-            confirmation.ask(&format!("change {changed} {files}: {}", names.join(", ")))?;
+        let changed = self.0.iter().filter(|step| !is_made(step));
+        let names: Vec<String> = changed.map(|step| step.path.display().to_string()).collect();
+        if !names.is_empty() {
+            let files = if names.len() == 1 { "file" } else { "files" };
+            confirmation.ask(&format!("change {} {files}: {}", names.len(), names.join(", ")))?;
         }
         for step in &self.0 {
             if !confirmation.dry_run {
@@ -86,16 +81,15 @@ impl Steps {
 impl Step {
     fn apply(&self) -> Result {
         if let (Change::Make(..), Some(folder)) = (&self.change, self.path.parent()) {
-            fs::create_dir_all(folder).map_err(|error| {
-                Failure::Refused(format!("cannot create the directory {}: {error}", folder.display()))
-            })?;
+            fs::create_dir_all(folder)
+                .map_err(|error| refused!("cannot create the directory {}: {error}", folder.display()))?;
         }
         let done = match &self.change {
             Change::Make(text, secrecy) => save::create(&self.path, text, *secrecy),
             Change::Replace(text, secrecy) => save::replace(&self.path, text, *secrecy),
             Change::Remove => fs::remove_file(&self.path),
         };
-        done.map_err(|error| Failure::Refused(format!("cannot write {}: {error}", self.path.display())))
+        done.map_err(|error| refused!("cannot write {}: {error}", self.path.display()))
     }
 
     fn print(&self, is_dry: bool, print: &mut Printer<'_>) -> std::io::Result<()> {

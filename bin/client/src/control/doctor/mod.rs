@@ -28,7 +28,7 @@ use kritaclient::node_file::NodeFile;
 use serde_json::json;
 
 use crate::connection::ConnectionArguments;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::{Printer, Style};
 use crate::pinning::{Machine, NodeSettings};
 use crate::profile;
@@ -147,26 +147,17 @@ impl Subject {
         // Containers usually set this key through its variable.
         let io_backend = std::env::var("KRITA_IO_BACKEND").ok().filter(|name| !name.is_empty());
         let io_backend = io_backend.or_else(|| config?.text("io_backend"));
-        let Some(node) = config else {
-            return Self {
-                data_directory,
-                reserve_bytes: reserve_bytes_for(available, SEGMENT_BYTES),
-                segment_bytes: SEGMENT_BYTES,
-                cores: available,
-                memory_bytes: None,
-                io_backend,
-                certificates,
-                is_node: false,
-            };
-        };
-        let bytes = |key: &str| node.text(key).and_then(|text| parse_bytes(text.trim()));
-        let listed = || Some(Pinning::parse(&node.text("pin_cpus")?)?.listed()? as u64);
+        let bytes = |key: &str| parse_bytes(config?.text(key)?.trim());
+        let listed = || Some(Pinning::parse(&config?.text("pin_cpus")?)?.listed()? as u64);
         let cores =
-            node.text("cores").and_then(|cores| cores.parse().ok()).or_else(listed).unwrap_or(available);
+            config.and_then(|node| node.text("cores")?.parse().ok()).or_else(listed).unwrap_or(available);
         let segment_bytes = bytes("segment_bytes").unwrap_or(SEGMENT_BYTES);
         let reserve_bytes = bytes("disk_reserve_bytes");
-        let own = if node.is_insecure() { None } else { node.path("tls_cert_path") };
-        let beside = || node.beside("certs");
+        let certificates = match config {
+            None => certificates,
+            Some(node) if node.is_insecure() => None,
+            Some(node) => Some(node.path("tls_cert_path").unwrap_or_else(|| node.beside("certs"))),
+        };
         Self {
             data_directory,
             reserve_bytes: reserve_bytes.unwrap_or_else(|| reserve_bytes_for(cores, segment_bytes)),
@@ -174,8 +165,8 @@ impl Subject {
             cores,
             memory_bytes: bytes("memory_bytes"),
             io_backend,
-            certificates: if node.is_insecure() { None } else { own.or_else(|| Some(beside())) },
-            is_node: true,
+            certificates,
+            is_node: config.is_some(),
         }
     }
 
@@ -199,14 +190,10 @@ pub(super) fn run(
         Some(path) => Some(path.to_owned()),
         None => profile::config(connection.profile.as_deref(), Path::new(""))?,
     };
-    let node = match &found {
-        Some(path) => Some(NodeFile::read(path).map_err(Failure::Refused)?),
-        None => None,
-    };
+    let node = found.as_deref().map(NodeFile::read).transpose().map_err(Failure::Refused)?;
     for key in ["data_directory", "tls_cert_path", "log_file", "audit_file"] {
         let path = node.as_ref().and_then(|node| node.text(key)).unwrap_or_default();
-        check_local(&path)
-            .map_err(|expected| Failure::Refused(format!("cannot use {path}: {key} must be {expected}")))?;
+        check_local(&path).map_err(|expected| refused!("cannot use {path}: {key} must be {expected}"))?;
     }
     let mut known = connection.known(Path::new(""))?;
     if let (Some(_), Some(node)) = (config, &node) {

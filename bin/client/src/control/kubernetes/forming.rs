@@ -15,7 +15,7 @@ use serde_json::json;
 use super::Secrets;
 use super::api_server::Api;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::output::Printer;
 
 /// The key of the secret that exists once the cluster has formed.
@@ -36,8 +36,7 @@ pub(in crate::control) fn form(target: &Target, secret: &str, print: &mut Printe
 
 fn form_once(secrets: &mut dyn Secrets, name: &str, form: impl FnOnce() -> Result) -> Result {
     let secret = secrets.get(name).map_err(Failure::Refused)?;
-    let mut secret = secret
-        .ok_or_else(|| Failure::Refused(format!("the secret {name} is missing: run `helm upgrade`")))?;
+    let mut secret = secret.ok_or_else(|| refused!("the secret {name} is missing: run `helm upgrade`"))?;
     if secret["data"].get(FORMED_KEY).is_some() {
         return Ok(());
     }
@@ -70,7 +69,7 @@ fn try_to_form(target: &Target) -> Result {
     for node in &nodes {
         client.send_node_command(node, Order::Create(v1::NodeAddresses::default()))?;
     }
-    Err(Failure::Refused(format!("the cluster has not formed yet: {}", states.join("; "))))
+    Err(refused!("the cluster has not formed yet: {}", states.join("; ")))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use self::contents::{Keys, MetricsRedactor};
 use super::cert::timestamp;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::health::{check_access, fetch_health};
 use crate::note;
 use crate::output::Printer;
@@ -61,8 +61,7 @@ pub(super) fn run(target: &Target, arguments: &SupportBundleArguments, print: &m
             "cannot write an archive to a terminal: redirect stdout, or name a file".into(),
         ));
     }
-    let cannot_write =
-        |reason: String| Failure::Refused(format!("cannot write {}: {reason}", path.display()));
+    let cannot_write = |reason: String| refused!("cannot write {}: {reason}", path.display());
     if !is_stdout && path.exists() {
         return Err(cannot_write("it exists; choose another name".to_owned()));
     }
@@ -86,14 +85,10 @@ pub(super) fn run(target: &Target, arguments: &SupportBundleArguments, print: &m
     }
     save::create_binary(&path, &archive, Secrecy::Secret).map_err(|error| cannot_write(error.to_string()))?;
     let (file, bytes, nodes) = (path.display().to_string(), archive.len(), members.len());
-    Ok(print.result(
-        |out| writeln!(out, "wrote {file} ({bytes} bytes) with data from {reached} of {nodes} nodes"),
-        || {
-            json!({
-                "file": file, "bytes": bytes, "nodes": nodes, "nodes_reached": reached, "missing": bundle.missing,
-            })
-        },
-    )?)
+    print.line(
+format_args!("wrote {file} ({bytes} bytes) with data from {reached} of {nodes} nodes"),
+json!({ "file": file, "bytes": bytes, "nodes": nodes, "nodes_reached": reached, "missing": bundle.missing }),
+)
 }
 
 fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bundle> {

@@ -12,7 +12,7 @@ use super::guard::Guard;
 use super::upstream::Upstream;
 use super::{UiArguments, proxy};
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::note;
 use crate::output::Printer;
 
@@ -31,7 +31,7 @@ pub(in crate::control) fn run(target: &Target, arguments: &UiArguments, print: &
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let port = arguments.local_port.unwrap_or(0);
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, port))).map_err(|error| {
-        Failure::Refused(format!("cannot listen on 127.0.0.1:{port}: {error}; choose another --local-port"))
+        refused!("cannot listen on 127.0.0.1:{port}: {error}; choose another --local-port")
     })?;
     let address = listener.local_addr()?;
     let guard = Guard::new(address, rustix::process::geteuid().as_raw());

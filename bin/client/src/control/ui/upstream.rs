@@ -27,7 +27,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 
 /// During a request, the proxy pings a node that has been silent for `PING_INTERVAL`. It drops the connection if there
 /// is no reply within `PING_TIMEOUT`.
@@ -92,7 +92,7 @@ impl Upstream {
             Security::Insecure => None,
             Security::Tls { ca_pem } => {
                 let config = krita_net::tls::client_config(ca_pem)
-                    .map_err(|error| Failure::Refused(format!("cannot use the CA certificate: {error}")))?;
+                    .map_err(|error| refused!("cannot use the CA certificate: {error}"))?;
                 let mut config = Arc::unwrap_or_clone(config);
                 config.alpn_protocols = vec![b"h2".to_vec()];
                 Some(TlsConnector::from(Arc::new(config)))

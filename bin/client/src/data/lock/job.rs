@@ -15,7 +15,7 @@ use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgid, getpgrp, tcgetpgrp, tcsetpgrp};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 
 /// The watchdog script. It reports that it is ready, reads the command's process id, and kills both groups when its
 /// input closes. The input closes when this process ends, even by SIGKILL.
@@ -46,9 +46,7 @@ enum Terminal {
 impl Job {
     /// Starts the command.
     pub(in crate::data) fn start(mut command: Command) -> Result<Self> {
-        let unsupervised = |error: io::Error| {
-            Failure::Refused(format!("cannot supervise the command with /bin/sh: {error}"))
-        };
+        let unsupervised = |error: io::Error| refused!("cannot supervise the command with /bin/sh: {error}");
         let watchdog = start_watchdog().map_err(unsupervised)?;
         let child =
             command.process_group(pid_of(&watchdog).as_raw()).spawn().map_err(|error| Failure::Exit {
