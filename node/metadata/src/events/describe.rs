@@ -296,18 +296,11 @@ fn setting_changed(state: &MetaState, setting: Setting, value: u64) -> Option<Ev
 /// Only a forced recovery can change a group that has no quorum, and it leaves a single replica.
 fn recovered(state: &MetaState, shard: ShardNumber, replicas: &[Replica]) -> Option<Event> {
     let [survivor] = replicas else { return None };
-    let voters = || {
-        state
-            .map()
-            .shard(shard)
-            .into_iter()
-            .flat_map(|shard| &shard.replicas)
-            .filter(|it| it.role.votes_next())
-    };
+    let entry = state.map().shard(shard)?;
     let is_retired = |node| state.member(node).is_none_or(|member| member.state == MemberState::Retired);
-    let lost = voters().filter(|voter| is_retired(voter.node())).count();
+    let lost = entry.voters().filter(|voter| is_retired(voter.node())).count();
     let name = name_of(state, survivor.node());
-    (lost > 0 && 2 * lost >= voters().count()).then(|| {
+    (lost > 0 && 2 * lost >= entry.voters().count()).then(|| {
         Event::new(Kind::ShardRecovered, format!("shard {shard} was recovered from its replica on {name}"))
             .because("it had lost its quorum; acknowledged writes may be lost")
             .nodes([name])
