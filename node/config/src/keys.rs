@@ -75,15 +75,6 @@ pub enum Kind {
         /// The unit.
         unit: &'static str,
     },
-    /// A whole number, or `auto`.
-    IntegerOrAuto {
-        /// The minimum.
-        min: u64,
-        /// The maximum.
-        max: u64,
-        /// The unit.
-        unit: &'static str,
-    },
     /// A number of bytes, optionally with the unit KiB, MiB or GiB.
     Bytes {
         /// The minimum.
@@ -91,13 +82,8 @@ pub enum Kind {
         /// The maximum.
         max: u64,
     },
-    /// A number of bytes, or `auto`.
-    BytesOrAuto {
-        /// The minimum.
-        min: u64,
-        /// The maximum.
-        max: u64,
-    },
+    /// A value of another kind, or `auto`.
+    OrAuto(&'static Self),
 }
 
 const MIB: u64 = 1024 * 1024;
@@ -173,7 +159,7 @@ pub const KEYS: [Key; 62] = [
     key("jwt_issuers", Kind::Issuers, Some(""),
         "Issuers whose JWTs authenticate clients. Each has issuer and audience, and optionally jwks_url or jwks_file, \
          ca_file and token_file. Empty: none. In a variable or flag, write the list in JSON."),
-    key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
+    key("cores", Kind::OrAuto(&Kind::Integer { min: 1, max: 1024, unit: "cores" }), Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process, or as many as pin_cpus lists."),
     key("pin_cpus", Kind::Pinning, Some("auto"),
         "Pin each core's thread to one CPU. auto: only if the node seems to have its CPUs to itself. on: always, on \
@@ -181,7 +167,7 @@ pub const KEYS: [Key; 62] = [
     key("io_backend", Kind::OneOf(&["auto", "io_uring", "poll"]), Some("auto"),
         "How the node performs I/O. io_uring: the fastest; the node does not start without it. poll: epoll and thread \
          pools, with the same durability and files. auto: io_uring if it is available, and otherwise poll."),
-    key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
+    key("shards", Kind::OrAuto(&Kind::Integer { min: 1, max: 4096, unit: "shards" }), Some("auto"),
         "Number of shards in a new cluster. auto: one per core of the cluster, which then split and merge \
          automatically. It must be the same on all initial peers, and has no effect after the cluster is formed."),
     key("replication_factor", integer(1, 7, "replicas"), Some("3"),
@@ -199,7 +185,7 @@ pub const KEYS: [Key; 62] = [
         "Let this node's leaders serve reads locally while they hold a lease. false: a quorum confirms every read. \
          auto: true only on a physical x86 machine. With true, a leader whose virtual machine was paused can serve \
          stale reads."),
-    key("leader_lease_ms", Kind::IntegerOrAuto { min: 1, max: 60_000, unit: "milliseconds" }, Some("auto"),
+    key("leader_lease_ms", Kind::OrAuto(&Kind::Integer { min: 1, max: 60_000, unit: "milliseconds" }), Some("auto"),
         "Duration of a leader lease. It must be less than election_timeout_ms reduced by max_clock_drift_percent. \
          auto: a third of election_timeout_ms, or all of it if a third is less than 2.5 heartbeat intervals, reduced by \
          twice that percentage. Only that short lease lets followers replace a crashed leader within the election \
@@ -213,31 +199,31 @@ pub const KEYS: [Key; 62] = [
     key("wait_for_order", Kind::Boolean, Some("false"),
         "Do not form or join a cluster automatically: a new node waits for `kritactl cluster create` or `kritactl node \
          join`, and ignores peers and join."),
-    key("feature_version_max", Kind::IntegerOrAuto {
+    key("feature_version_max", Kind::OrAuto(&Kind::Integer {
             min: FEATURE_PREVIOUS as u64, max: FEATURE_MAX as u64, unit: "feature version",
-        }, Some("auto"),
+        }), Some("auto"),
         "Highest feature version that this node enables. auto: the highest that it supports. The cluster moves to the \
          highest version that all nodes enable and never goes back, so set this before an upgrade that you may want to \
          roll back."),
     key("segment_bytes", Kind::Bytes { min: 4 * MIB, max: GIB }, Some("64MiB"),
         "Size of one log segment file, a multiple of 1 MiB. Each core preallocates a few segments."),
-    key("disk_reserve_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+    key("disk_reserve_bytes", Kind::OrAuto(&Kind::Bytes { min: MIB, max: 1024 * GIB }), Some("auto"),
         "Free space to reserve on the file system of data_directory. Below it, puts are rejected until you delete keys \
          (deletes may use the reserve) or enlarge the disk. auto: 256 MiB, or one segment per core if that is more. \
          With a smaller reserve, deletes may be unable to free space on a full disk."),
-    key("memory_bytes", Kind::BytesOrAuto { min: 256 * MIB, max: 65536 * GIB }, Some("auto"),
+    key("memory_bytes", Kind::OrAuto(&Kind::Bytes { min: 256 * MIB, max: 65536 * GIB }), Some("auto"),
         "The node's memory limit, which it divides among storage, requests, connections and replication. The next four \
          sizes are reduced if they do not fit. auto: the cgroup's limit, or the machine's memory."),
-    key("memtable_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+    key("memtable_bytes", Kind::OrAuto(&Kind::Bytes { min: MIB, max: 1024 * GIB }), Some("auto"),
         "Memory for memtables, which hold recent writes until they are flushed to sorted runs. Total for all cores. \
          auto: 1/16 of memory_bytes, at least 16 MiB and at most 2 GiB."),
-    key("block_cache_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+    key("block_cache_bytes", Kind::OrAuto(&Kind::Bytes { min: MIB, max: 1024 * GIB }), Some("auto"),
         "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of memory_bytes, at least 16 \
          MiB."),
-    key("filter_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
+    key("filter_bytes", Kind::OrAuto(&Kind::Bytes { min: MIB, max: 1024 * GIB }), Some("auto"),
         "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. The rest are read \
          through the block cache. Total for all cores. auto: 1/16 of memory_bytes, at least 16 MiB."),
-    key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
+    key("value_cache_bytes", Kind::OrAuto(&Kind::Bytes { min: 0, max: 1024 * GIB }), Some("auto"),
         "Memory for caching values longer than inline_value_bytes. Total for all cores. auto: 1/8 of \
          memory_bytes, at least 16 MiB."),
     key("inline_value_bytes", Kind::Bytes { min: 512, max: 32 * 1024 }, Some("32KiB"),
@@ -327,11 +313,8 @@ impl Key {
             Kind::Pinning => Pinning::FORM.to_owned(),
             Kind::Boolean => "true or false".to_owned(),
             Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
-            Kind::IntegerOrAuto { min, max, unit } => format!("auto, or {min} to {max} ({unit})"),
             Kind::Bytes { min, max } => format!("{} to {} (bytes)", show_bytes(min), show_bytes(max)),
-            Kind::BytesOrAuto { min, max } => {
-                format!("auto, or {} to {} (bytes)", show_bytes(min), show_bytes(max))
-            }
+            Kind::OrAuto(&kind) => format!("auto, or {}", Self { kind, ..*self }.form()),
         }
     }
 
@@ -345,9 +328,7 @@ impl Key {
             Kind::Issuers => format!("a {}, each with issuer and audience", self.form()),
             Kind::Url => format!("an {}", self.form()),
             Kind::Bytes { min, max } => format!("{} to {}, {units}", show_bytes(min), show_bytes(max)),
-            Kind::BytesOrAuto { min, max } => {
-                format!("auto, or {} to {}, {units}", show_bytes(min), show_bytes(max))
-            }
+            Kind::OrAuto(&kind) => format!("auto, or {}", Self { kind, ..*self }.wanted()),
             Kind::LogLevel
             | Kind::OneOf(_)
             | Kind::Digest
@@ -355,8 +336,7 @@ impl Key {
             | Kind::IpOrAuto
             | Kind::Pinning
             | Kind::Boolean
-            | Kind::Integer { .. }
-            | Kind::IntegerOrAuto { .. } => self.form(),
+            | Kind::Integer { .. } => self.form(),
         }
     }
 
@@ -402,9 +382,8 @@ impl Key {
             Kind::Pinning => Pinning::parse(text).is_some(),
             Kind::Boolean => matches!(text, "true" | "false"),
             Kind::Integer { min, max, .. } => within(text.parse().ok(), min, max),
-            Kind::IntegerOrAuto { min, max, .. } => text == "auto" || within(text.parse().ok(), min, max),
             Kind::Bytes { min, max } => within(parse_bytes(text), min, max),
-            Kind::BytesOrAuto { min, max } => text == "auto" || within(parse_bytes(text), min, max),
+            Kind::OrAuto(&kind) => text == "auto" || Self { kind, ..*self }.check(text).is_ok(),
         };
         if fits { Ok(()) } else { Err(self.wanted()) }
     }
