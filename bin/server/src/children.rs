@@ -107,14 +107,14 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Stops all nodes, and kills those that do not exit in time. Returns the names of the killed ones.
-pub(crate) fn stop_all(nodes: &mut [NodeProcess]) -> Vec<String> {
+/// Stops all nodes, and kills those that do not exit in time. Reports the killed ones on stderr.
+pub(crate) fn stop_all(nodes: &mut [NodeProcess]) {
     for node in nodes.iter_mut() {
         drop(node.child.stdin.take());
     }
     let all_ended = || nodes.iter_mut().all(|node| !node.is_running()).then_some(());
     if wait::until(STOP_TIMEOUT, None, all_ended).is_ok() {
-        return Vec::new();
+        return;
     }
     let mut killed = Vec::new();
     for node in nodes.iter_mut().filter_map(|node| node.is_running().then_some(node)) {
@@ -122,5 +122,7 @@ pub(crate) fn stop_all(nodes: &mut [NodeProcess]) -> Vec<String> {
         let _gone = node.child.kill();
         let _gone = node.child.wait();
     }
-    killed
+    if !killed.is_empty() {
+        eprintln!("killed nodes that did not shut down in time: {}", killed.join(", "));
+    }
 }

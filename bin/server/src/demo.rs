@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use krita_node::config::{self, Config, Sources};
+use krita_node::config::{self, Sources};
 use krita_runtime::glommio::{Signals, signals};
 use kritaclient::blocking::Client;
 
@@ -62,10 +62,7 @@ pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let mut nodes = Vec::new();
     let result = demo.serve(&mut nodes, &token, &signals, started);
     say("stopping");
-    let killed = stop_all(&mut nodes);
-    if !killed.is_empty() {
-        eprintln!("killed nodes that did not shut down in time: {}", killed.join(", "));
-    }
+    stop_all(&mut nodes);
     say(format_args!("stopped; the data is kept in {}", demo.directory.display()));
     result
 }
@@ -298,12 +295,9 @@ fn ports_before(directory: &Path) -> Result<Option<(u16, u16)>, Failure> {
     if !path.exists() {
         return Ok(None);
     }
-    let read = |path: &Path| -> Result<Config, Failure> {
-        let text = config_text(path)?;
-        let loaded = config::load(Sources { file: Some((path, &text)), ..Sources::default() });
-        loaded.map(|loaded| loaded.config).map_err(|errors| Failure::new(errors.to_string()))
-    };
-    let config = read(&path)?;
+    let text = config_text(&path)?;
+    let loaded = config::load(Sources { file: Some((&path, &text)), ..Sources::default() });
+    let config = loaded.map_err(|errors| Failure::new(errors.to_string()))?.config;
     let nodes = u16::try_from(config.peers.len().max(1)).unwrap_or(u16::MAX);
     Ok(Some((config.port, nodes)))
 }

@@ -7,13 +7,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use krita_runtime::glommio::{Signals, signals};
+use krita_runtime::glommio::Signals;
 use kritaclient::profile::{DEFAULT_CLUSTER_NAME, DEFAULT_PORT};
 
 use crate::Failure;
 use crate::arguments::InitArguments;
 use crate::children::{NodeProcess, NodeStart, ProcessGroup, stop_all};
-use crate::demo::command_line;
+use crate::demo::{command_line, install_signal_handlers};
 use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, TOKEN_FILE, config_text, write_new};
 use crate::layout::{self, AdminToken, CERTIFICATES_FOLDER, LOOPBACK, NodeFile, check_ports};
@@ -79,8 +79,7 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
         }
     }
     if loads {
-        let signals =
-            signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
+        let signals = install_signal_handlers()?;
         load_examples(&cluster_name, &folders, &used_ports, &token, &signals)?;
         // Loading was not the nodes' first start, which may name another data directory.
         folders.iter().filter(|_| is_new).try_for_each(|folder| grant::issue(&here.join(folder)))?;
@@ -254,10 +253,7 @@ fn load_examples(
             Err(Failure::new("the node did not become healthy in time; the example data was not loaded"))
         }
     };
-    let killed = stop_all(&mut nodes);
-    if !killed.is_empty() {
-        eprintln!("killed nodes that did not shut down in time: {}", killed.join(", "));
-    }
+    stop_all(&mut nodes);
     say(format_args!("loaded    {} example keys", loaded?));
     Ok(())
 }
