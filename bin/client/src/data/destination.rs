@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::export::beside;
 use super::part;
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, refused};
 use crate::save::flush_folder;
 
 /// A file that an export may write.
@@ -24,8 +24,8 @@ impl Destination {
     /// # Errors
     /// The path is inaccessible, a broken symbolic link, or not a regular file.
     pub(super) fn of(typed: &Path) -> Result<Self> {
-        let refused = |reason: &str| Err(Failure::Refused(format!("{} {reason}", typed.display())));
-        let named = |error| Failure::Refused(format!("cannot write {}: {error}", typed.display()));
+        let refused = |reason: &str| Err(refused!("{} {reason}", typed.display()));
+        let named = |error| refused!("cannot write {}: {error}", typed.display());
         let (file, is_taken) = match fs::metadata(typed) {
             Ok(found) if found.is_dir() => return refused("is a directory: specify a file"),
             Ok(found) if !found.is_file() => {

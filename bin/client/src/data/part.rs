@@ -5,7 +5,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Seek};
 use std::path::Path;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::note;
 
 /// Opens and locks the file that an earlier export left, without changing it. Returns `None` if there is none.
@@ -90,13 +90,13 @@ fn is_same_file(part: &Path, _file: &File) -> bool {
 
 fn taken(part: &Path) -> Failure {
     let part = part.display();
-    Failure::Refused(format!(
+    refused!(
         "another export is writing {part}: wait for it to finish, or choose another name; nothing was changed"
-    ))
+    )
 }
 
 fn unwritable(part: &Path, error: &io::Error) -> Failure {
-    Failure::Refused(format!("cannot write {}: {error}", part.display()))
+    refused!("cannot write {}: {error}", part.display())
 }
 
 #[cfg(test)]
