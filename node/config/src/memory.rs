@@ -13,7 +13,7 @@ const GIB: u64 = 1 << 30;
 const MACHINE_BYTES_DEFAULT: u64 = GIB;
 
 /// One budget: the memory limit divided by `divisor`, clamped to `min..=max`.
-struct Share {
+struct BudgetRule {
     name: &'static str,
     divisor: u64,
     min: u64,
@@ -22,11 +22,11 @@ struct Share {
 
 /// The shares add up to three eighths of the memory, which leaves enough for connections, Raft entries and requests in
 /// flight.
-const SHARES: [Share; 4] = [
-    Share { name: "memtable_bytes", divisor: 16, min: 16 * MIB, max: 2 * GIB },
-    Share { name: "block_cache_bytes", divisor: 8, min: 16 * MIB, max: 64 * GIB },
-    Share { name: "filter_bytes", divisor: 16, min: 16 * MIB, max: 32 * GIB },
-    Share { name: "value_cache_bytes", divisor: 8, min: 16 * MIB, max: 256 * GIB },
+const SHARES: [BudgetRule; 4] = [
+    BudgetRule { name: "memtable_bytes", divisor: 16, min: 16 * MIB, max: 2 * GIB },
+    BudgetRule { name: "block_cache_bytes", divisor: 8, min: 16 * MIB, max: 64 * GIB },
+    BudgetRule { name: "filter_bytes", divisor: 16, min: 16 * MIB, max: 32 * GIB },
+    BudgetRule { name: "value_cache_bytes", divisor: 8, min: 16 * MIB, max: 256 * GIB },
 ];
 
 /// The value of `auto` for a key, under the given memory limit.

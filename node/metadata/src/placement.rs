@@ -72,7 +72,7 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
     assert!(members.windows(2).all(|pair| pair[0].node_number < pair[1].node_number), "numbers are unique");
     let replicas = members.len().min(replication_factor as usize);
 
-    let mut table = Table::by_score(&members, shard_count, replicas);
+    let mut table = PlacementDraft::by_score(&members, shard_count, replicas);
     table.balance_replicas();
     table.balance_leaders();
     table.into_placements(&members)
@@ -122,7 +122,7 @@ pub fn place_on_cores(cores: &[u32], shard_count: u32, replication_factor: u32) 
 }
 
 /// A placement in progress. Members and shards are identified by their zero-based positions in sorted order.
-struct Table {
+struct PlacementDraft {
     /// The rendezvous scores, indexed as `scores[shard][member]`.
     scores: Vec<Vec<u64>>,
     /// The members that hold each shard. The first of them is the preferred leader.
@@ -130,7 +130,7 @@ struct Table {
     members: usize,
 }
 
-impl Table {
+impl PlacementDraft {
     fn by_score(members: &[Candidate], shard_count: u32, replicas: usize) -> Self {
         let mut scores = Vec::with_capacity(shard_count as usize);
         let mut holders = Vec::with_capacity(shard_count as usize);

@@ -36,10 +36,10 @@ pub enum QuotaCommand {
 
 /// All quotas. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Quotas(Arc<Table>);
+pub struct Quotas(Arc<QuotaTable>);
 
 #[derive(PartialEq, Eq, Default, Debug)]
-struct Table {
+struct QuotaTable {
     /// At most [`QUOTAS_MAX`], sorted by prefix, each prefix once.
     quotas: Vec<v1::MetaQuota>,
     /// For each quota, the position of the innermost quota that contains it.
@@ -83,7 +83,7 @@ impl Quotas {
 
     /// The positions in [`Self::all`] of the quotas that cover a key, innermost first.
     pub fn covering(&self, key: &[u8]) -> impl Iterator<Item = usize> {
-        let Table { quotas, parents, .. } = &*self.0;
+        let QuotaTable { quotas, parents, .. } = &*self.0;
         // Every prefix of the key is also a prefix of the last quota that does not sort after the key.
         let last = quotas.partition_point(|quota| quota.prefix[..] <= *key).checked_sub(1);
         std::iter::successors(last, |at| parents[*at]).filter(move |at| key.starts_with(&quotas[*at].prefix))
@@ -138,7 +138,7 @@ impl Quotas {
                 .find(|earlier| quota.prefix.starts_with(&quotas[*earlier].prefix));
             parents.push(parent);
         }
-        Self(Arc::new(Table {
+        Self(Arc::new(QuotaTable {
             newest_id: quotas.iter().map(|quota| quota.id).max().unwrap_or(0),
             is_any_exceeded: quotas.iter().any(v1::MetaQuota::is_exceeded),
             quotas,

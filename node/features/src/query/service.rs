@@ -87,7 +87,7 @@ impl Prepared {
 }
 
 /// A validated request, without its shards.
-struct Request {
+struct ValidatedQuery {
     query: Arc<Query>,
     /// It replaces that of `query`, which may be the client's.
     consistency: v1::Consistency,
@@ -109,7 +109,7 @@ struct Request {
 
 /// What one shard reads for a request.
 struct ShardQuery<'a> {
-    request: &'a Request,
+    request: &'a ValidatedQuery,
     position: &'a v1::QueryPosition,
     slice: &'a Slice<'a>,
     hashes: HashRange,
@@ -123,7 +123,7 @@ enum Pinned {
     Later(PendingView),
 }
 
-impl Request {
+impl ValidatedQuery {
     /// How the query reads a shard's index. A known spelling narrows the range of a field that is not fixed.
     fn plan(&self, index: &Definition, spelling: Spelling) -> Option<Rc<IndexRead>> {
         let prepared = self.prepared_reads.iter().find(|read| {
@@ -208,7 +208,7 @@ impl QueryService {
         Ok(v1::QueryShardsReply { shards: join_all(parts).await })
     }
 
-    fn decode(&self, wire: &v1::QueryShards, prepared: Option<Prepared>) -> Result<Request, Failure> {
+    fn decode(&self, wire: &v1::QueryShards, prepared: Option<Prepared>) -> Result<ValidatedQuery, Failure> {
         let has_shards = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len());
         let Some(asked) = wire.query.as_ref().filter(|_| has_shards) else {
             return Err(Failure::invalid(format!(
@@ -225,7 +225,7 @@ impl QueryService {
             ..Default::default()
         });
         let terms = if plan.instant_order { TermKind::Instant } else { TermKind::Text };
-        Ok(Request {
+        Ok(ValidatedQuery {
             consistency: asked.consistency(),
             proves: asked.prove
                 && asked.consistency() != v1::Consistency::Any
@@ -257,7 +257,7 @@ impl QueryService {
 
     async fn part(
         &self,
-        request: &Request,
+        request: &ValidatedQuery,
         position: &v1::QueryPosition,
         slice: &Slice<'_>,
     ) -> v1::ShardPage {
@@ -278,11 +278,11 @@ impl QueryService {
 
     async fn read(
         &self,
-        request: &Request,
+        request: &ValidatedQuery,
         position: &v1::QueryPosition,
         slice: &Slice<'_>,
     ) -> Result<v1::ShardPage, Failure> {
-        let Request { query, deadline, .. } = request;
+        let ValidatedQuery { query, deadline, .. } = request;
         let shard = ShardNumber(position.shard);
         let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
         let progress = Progress::new(query.direction, &after, &request.until);
@@ -338,7 +338,7 @@ impl QueryService {
         source: &Rc<ReadSource>,
         view: &ShardView,
     ) -> Result<v1::ShardPage, Stopped> {
-        let Request { query, rules, until, deadline, .. } = request;
+        let ValidatedQuery { query, rules, until, deadline, .. } = request;
         let shard = ShardNumber(position.shard);
         if !view.owns(part) {
             return Err(Failure::range_moved(part).into());
@@ -395,7 +395,7 @@ impl QueryService {
 
     fn pin(
         &self,
-        request: &Request,
+        request: &ValidatedQuery,
         position: &v1::QueryPosition,
         part: HashRange,
         keys: &KeyRange,
@@ -463,11 +463,11 @@ impl QueryService {
     /// The query is ordered, and has indexes, but none of the ready ones follows its order.
     fn ready_indexes<'a>(
         &self,
-        request: &'a Request,
+        request: &'a ValidatedQuery,
         shard: ShardNumber,
         view: &ShardView,
     ) -> Result<Vec<ReadyIndex<'a>>, Failure> {
-        let Request { query, rules, .. } = request;
+        let ValidatedQuery { query, rules, .. } = request;
         let ready_at = |log_index| {
             let ready = self.replicas.inspect_stored(shard, |replica| {
                 let indexes = replica.machine().data()?.indexes();

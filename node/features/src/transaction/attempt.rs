@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1. Deduplicate | Answers a retry from its session, and checks that this shard may coordinate | |
 //! | 2. Plan | Divides the operations among the shards. A [read](super::read_only) ends here. | [`Plan`] |
-//! | 3. Admit | Checks limits, finds the unique values, and probes the shards that have failed before | [`Admitted`] |
+//! | 3. Admit | Checks limits, finds the unique values, and probes shards that have failed | [`WithinLimits`] |
 //! | 4. Choose | Selects the cheapest way that is safe | [`Strategy`] |
 //! | 5. Prepare | Locks the keys, claims the unique values, and checks the ranges | [`Commit`] |
 //! | 6. Decide | Proposes the deciding entry, and sends its outcome to the participants | |
@@ -79,7 +79,7 @@ pub(super) struct Attempt<'a, H: CoordinatorHost> {
 }
 
 /// The transaction is within the limits, and none of its shards is known to be unavailable.
-struct Admitted {
+struct WithinLimits {
     /// What the transaction frees under exceeded quotas.
     credits: Vec<Credit>,
     unique: UniqueValues,
@@ -110,7 +110,7 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
             // A batch of gets has its own admission, which a shard with a stalled log still passes.
             return Box::pin(read_only::run(&self)).await;
         }
-        let Admitted { credits, unique } = self.admit(&plan).await?;
+        let WithinLimits { credits, unique } = self.admit(&plan).await?;
         let strategy = Strategy::choose(self.facts(&plan, &unique));
         let (commit, participants) = self.prepare(strategy, plan, &unique).await?;
         self.decide(commit, participants, &credits).await
@@ -142,7 +142,7 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
     }
 
     /// Stage 3.
-    async fn admit(&self, plan: &Plan) -> Result<Admitted, AttemptError> {
+    async fn admit(&self, plan: &Plan) -> Result<WithinLimits, AttemptError> {
         let credits = match self.check(&plan.own, &[]) {
             Ok(()) => Vec::new(),
             Err(failure) if failure.code == ErrorCode::QuotaExceeded => {
@@ -154,7 +154,7 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
         };
         let unique = UniqueValues::of(self.host, self.request, self.ring).await?;
         self.outages.check(self, plan.others.keys().copied().chain(unique.shards(self.ring))).await?;
-        Ok(Admitted { credits, unique })
+        Ok(WithinLimits { credits, unique })
     }
 
     /// The input of stage 4.

@@ -19,11 +19,11 @@ struct Evaluated {
     results: Vec<OperationOutcome>,
     /// The changes of all operations but `in_escrow`.
     changes: Changes,
-    in_escrow: Vec<Admitted>,
+    in_escrow: Vec<EscrowAdd>,
 }
 
 /// An add that goes into its key's account.
-struct Admitted {
+struct EscrowAdd {
     position: u16,
     addition: Addition,
     /// The state of the key, if it has no account yet.
@@ -59,7 +59,7 @@ impl Machine {
             return Err(Outcome::NoRoom);
         }
         let version = self.version();
-        for Admitted { position, addition, stored } in in_escrow {
+        for EscrowAdd { position, addition, stored } in in_escrow {
             let reservation = Reservation { transaction, version, addition, position };
             self.escrow.reserve(&operations[usize::from(position)].key, stored, reservation);
         }
@@ -149,7 +149,7 @@ impl Machine {
     ) -> Applied {
         let (Evaluated { results, changes, in_escrow }, version) = (evaluated, self.version());
         changes.iter().for_each(|change| self.record_change(version, change));
-        for Admitted { position, addition, .. } in in_escrow {
+        for EscrowAdd { position, addition, .. } in in_escrow {
             let held = Held { version, transaction: transaction.number, delta: addition.delta, position };
             self.escrow.hold(&operations[usize::from(position)].key, held);
         }
@@ -208,7 +208,7 @@ impl Machine {
             let addition =
                 plain_addition(operation).expect("any other operation conflicts with a reservation");
             evaluated.results.push(result);
-            evaluated.in_escrow.push(Admitted { position, addition, stored });
+            evaluated.in_escrow.push(EscrowAdd { position, addition, stored });
         }
         Ok(evaluated)
     }

@@ -35,16 +35,16 @@ const SPANNING_KEYS_MAX: usize = 4;
 
 #[derive(Default)]
 pub struct Costs {
-    locks: RefCell<Table>,
-    queries: RefCell<Table>,
-    spans: RefCell<Table>,
+    locks: RefCell<CostTable>,
+    queries: RefCell<CostTable>,
+    spans: RefCell<CostTable>,
     sampler: RequestSampler,
 }
 
 type Rows = BTreeMap<(i32, Bytes, String), v1::Cost>;
 
 #[derive(Default)]
-struct Table {
+struct CostTable {
     began: Instant,
     current: Rows,
     previous: Rows,
@@ -103,7 +103,7 @@ impl Costs {
     }
 }
 
-impl Table {
+impl CostTable {
     fn add(&mut self, now: Instant, cost: v1::Cost) {
         self.advance(now);
         insert(&mut self.current, cost);

@@ -63,7 +63,7 @@ pub struct HistoryService {
 }
 
 /// A validated request, without its shards.
-struct Request {
+struct HistoryRead {
     id: u64,
     mode: Mode,
     ranges: Vec<RangeAfter>,
@@ -73,7 +73,7 @@ struct Request {
     notify: Notify,
 }
 
-impl Request {
+impl HistoryRead {
     /// The recordings that the request starts or extends.
     fn recordings<'a>(&self, history: &'a History) -> &'a Recordings {
         if self.is_for_previous { history.previous_recordings() } else { history.recordings() }
@@ -152,7 +152,7 @@ impl HistoryService {
 
     async fn serve(
         &self,
-        request: &Request,
+        request: &HistoryRead,
         mut shards: Vec<ShardRead>,
         deadline: Instant,
     ) -> v1::ReadHistoryReply {
@@ -195,7 +195,7 @@ impl HistoryService {
     }
 
     /// Finishes a request whose wait has timed out.
-    async fn end_waiting(&self, request: &Request, shards: &mut [ShardRead]) {
+    async fn end_waiting(&self, request: &HistoryRead, shards: &mut [ShardRead]) {
         for shard in shards.iter_mut().filter(|shard| !shard.is_ready(request)) {
             shard.failure = match request.mode {
                 Mode::Start | Mode::Resolve => {
@@ -214,7 +214,7 @@ impl HistoryService {
     }
 
     /// Inspects the shard, and adds its resolved changes to the page.
-    async fn advance(&self, request: &Request, shard: &mut ShardRead) -> Result<(), Failure> {
+    async fn advance(&self, request: &HistoryRead, shard: &mut ShardRead) -> Result<(), Failure> {
         let view = match self.inspect(request, shard) {
             Err(failure) if matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved) => {
                 // A later leader may have started the recording, or taken the range over.
@@ -230,7 +230,7 @@ impl HistoryService {
     }
 
     /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.
-    fn inspect(&self, request: &Request, shard: &mut ShardRead) -> Result<Option<PinnedView>, Failure> {
+    fn inspect(&self, request: &HistoryRead, shard: &mut ShardRead) -> Result<Option<PinnedView>, Failure> {
         let stamp = self.leader.stamp();
         let mut guard = self.replicas.serving_mut();
         let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
@@ -273,7 +273,7 @@ impl ShardRead {
     }
 
     /// Whether the shard has what the request waits for.
-    fn is_ready(&self, request: &Request) -> bool {
+    fn is_ready(&self, request: &HistoryRead) -> bool {
         self.failure.is_some()
             || match request.mode {
                 Mode::Start => self.recording == Recording::Active,
@@ -287,7 +287,7 @@ impl ShardRead {
 
     fn inspect(
         &mut self,
-        request: &Request,
+        request: &HistoryRead,
         replica: &mut Replica,
         stamp: Stamp,
     ) -> Result<Option<PinnedView>, Failure> {
@@ -330,7 +330,7 @@ impl ShardRead {
 
     fn start_recording(
         &mut self,
-        request: &Request,
+        request: &HistoryRead,
         history: &mut LedHistory<'_>,
         stamp: Stamp,
     ) -> Result<(), Failure> {
@@ -373,7 +373,11 @@ impl ShardRead {
 }
 
 /// Extends the recordings of the request's ranges if that is due, without waiting for the entry.
-fn extend_recordings(request: &Request, history: &mut LedHistory<'_>, stamp: Stamp) -> Result<(), Failure> {
+fn extend_recordings(
+    request: &HistoryRead,
+    history: &mut LedHistory<'_>,
+    stamp: Stamp,
+) -> Result<(), Failure> {
     let (recordings, now_ms) = (request.recordings(history.replicated()), history.log_time_ms(stamp));
     let due = recordings.due(request.ranges.iter().map(|range| &range.range), now_ms);
     match due.is_empty() || history.has_pending_step() {
@@ -383,7 +387,7 @@ fn extend_recordings(request: &Request, history: &mut LedHistory<'_>, stamp: Sta
 }
 
 /// `None` if the request is not valid.
-fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
+fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(HistoryRead, Vec<ShardRead>)> {
     let mode = match wire.mode() {
         HistoryMode::Unspecified => return None,
         HistoryMode::Start => Mode::Start,
@@ -415,7 +419,7 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
     let range = |v1::HistoryRange { start, end, after }| RangeAfter { range: KeyRange { start, end }, after };
     let ranges = wire.ranges.into_iter().map(range).collect();
     Some((
-        Request {
+        HistoryRead {
             id,
             mode,
             ranges,

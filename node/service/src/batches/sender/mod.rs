@@ -61,7 +61,7 @@ pub(super) struct PartReply {
 }
 
 /// One request to a shard.
-struct Request {
+struct ShardBatch {
     /// At least one part.
     parts: Vec<PlannedPart>,
     /// The most bytes of values in the response: 0 without gets, [`ENTRY_BYTES_MAX`] without a limit, or else a share
@@ -69,7 +69,7 @@ struct Request {
     value_bytes: usize,
 }
 
-impl Request {
+impl ShardBatch {
     fn has_share(&self) -> bool {
         (1..ENTRY_BYTES_MAX).contains(&self.value_bytes)
     }
@@ -115,7 +115,7 @@ where
         }
     }
 
-    fn requests(&self, ring: &ShardRing, parts: Vec<PlannedPart>) -> VecDeque<Request> {
+    fn requests(&self, ring: &ShardRing, parts: Vec<PlannedPart>) -> VecDeque<ShardBatch> {
         // Each part has its own record, and one request cancels only one.
         if self.caller.cancels() {
             return parts.into_iter().map(|part| self.request(vec![part])).collect();
@@ -126,7 +126,7 @@ where
             let size = Size { operations: part.positions.len(), bytes: bytes.sum() };
             (self.owner(ring, part).map(|shard| shard.0), size)
         };
-        let mut requests: VecDeque<Request> =
+        let mut requests: VecDeque<ShardBatch> =
             bundle(parts, Size::MAX, describe).into_iter().map(|parts| self.request(parts)).collect();
         let with_gets = requests.iter().filter(|request| request.value_bytes > 0).count();
         let share = VALUE_BYTES_AT_ONCE / with_gets.clamp(1, PARTS_AT_ONCE);
@@ -139,9 +139,9 @@ where
     }
 
     /// Returns a request without a limit on its values.
-    fn request(&self, parts: Vec<PlannedPart>) -> Request {
+    fn request(&self, parts: Vec<PlannedPart>) -> ShardBatch {
         let has_gets = parts.iter().any(|part| self.operations(part).any(is_get));
-        Request { parts, value_bytes: if has_gets { ENTRY_BYTES_MAX } else { 0 } }
+        ShardBatch { parts, value_bytes: if has_gets { ENTRY_BYTES_MAX } else { 0 } }
     }
 
     /// The shard that owns all keys of the part; `None` if a shard boundary divides them.
@@ -153,7 +153,7 @@ where
         })
     }
 
-    async fn execute(&self, request: Request) -> (Request, Result<v1::BatchReply, Failure>) {
+    async fn execute(&self, request: ShardBatch) -> (ShardBatch, Result<v1::BatchReply, Failure>) {
         let (caller, mut message) = match &request.parts[..] {
             [part] if !request.is_bundle() => self.single_message(part),
             _ => (self.caller.clone(), self.bundle_message(&request)),
@@ -179,7 +179,7 @@ where
         (caller, v1::Batch { shard: part.slice.0, operations, request_id, ..self.empty_message() })
     }
 
-    fn bundle_message(&self, request: &Request) -> v1::Batch {
+    fn bundle_message(&self, request: &ShardBatch) -> v1::Batch {
         let value_bytes_max = if request.has_share() { request.value_bytes as u32 } else { 0 };
         let mut message = v1::Batch { shard: ANY_SLICE, value_bytes_max, ..self.empty_message() };
         for part in &request.parts {
@@ -210,7 +210,7 @@ where
     /// has no writes, or they were not applied.
     fn results_of(
         &self,
-        request: &Request,
+        request: &ShardBatch,
         response: Result<v1::BatchReply, Failure>,
     ) -> Vec<Option<Result<PartReply, Failure>>> {
         if !request.is_bundle() {
