@@ -286,8 +286,8 @@ impl IdempotencyStep {
             let fingerprints = (0..reader.u16("number of fingerprints")?).map(|_| take_fingerprint(reader));
             return Ok(Self::Bindings { records_max, fingerprints: fingerprints.collect::<Result<_, _>>()? });
         }
-        let keys = (0..reader.u16("number of records")?).map(|_| take_record_key(reader));
-        keys.collect::<Result<_, _>>().map(if kind == SWEEP { Self::Sweep } else { Self::Delete })
+        let keys = reader.list("number of records", take_record_key)?;
+        Ok(if kind == SWEEP { Self::Sweep(keys) } else { Self::Delete(keys) })
     }
 }
 
@@ -326,11 +326,10 @@ pub(super) fn put_records(out: &mut BytesMut, records: &[Record]) {
 }
 
 pub(super) fn take_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, CommandError> {
-    let records = (0..reader.u16("number of idempotency records")?).map(|_| {
+    reader.list("number of idempotency records", |reader| {
         let (key, length) = (take_record_key(reader)?, reader.u32("record's length")? as usize);
         Record::decode(key, reader.slice(length, "record")?).ok_or(CommandError::InvalidFingerprint)
-    });
-    records.collect()
+    })
 }
 
 fn take_record_key(reader: &mut Reader<'_>) -> Result<RecordKey, CommandError> {

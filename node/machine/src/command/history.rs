@@ -126,8 +126,7 @@ impl HistoryStep {
     pub(super) fn decode(step: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         Ok(match step {
             RECORD | RECORD_PREVIOUS => {
-                let count = reader.u16("number of ranges")?;
-                let ranges = (0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?;
+                let ranges = reader.list("number of ranges", KeyRange::decode)?;
                 if step == RECORD { Self::Record(ranges) } else { Self::RecordPrevious(ranges) }
             }
             STOP_IDLE => Self::StopIdle,

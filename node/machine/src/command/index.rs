@@ -23,6 +23,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
 use krita_json::Spelling;
 
+use super::step::put_head;
+use super::transfer::{keys_bytes, put_keys};
 use super::{CommandError, Reader};
 use crate::indexes::{Definition, IndexId, POSITION_BYTES_MAX, entry_prefix, put_string, take_string};
 
@@ -113,13 +115,12 @@ impl IndexStep {
 
     /// The length of the encoding after the step number.
     pub(super) fn fields_bytes(&self) -> usize {
-        let list_bytes = |entries: &[Bytes]| 2 + entries.iter().map(|entry| 2 + entry.len()).sum::<usize>();
         match self {
             Self::Add(definition) | Self::AddUtc(definition) => definition.encoded_bytes(),
             Self::Build(BuildBatch { from, next, entries, .. }) => {
-                8 + 2 + from.len() + 2 + next.len() + 4 + list_bytes(entries)
+                8 + 2 + from.len() + 2 + next.len() + 4 + keys_bytes(entries)
             }
-            Self::Remove { entries, .. } => 8 + list_bytes(entries),
+            Self::Remove { entries, .. } => 8 + keys_bytes(entries),
             Self::Drop(_) | Self::Forget(_) | Self::Purge(_) | Self::Cleaned(_) => 8,
         }
     }
@@ -136,14 +137,14 @@ impl IndexStep {
                 put_string(out, from);
                 put_string(out, next);
                 out.put_u32_le(*keys);
-                put_entries(out, entries);
+                put_keys(out, entries);
             }
             Self::Drop(id) => put_head(out, DROP, id.0),
             Self::Forget(id) => put_head(out, FORGET, id.0),
             Self::Purge(id) => put_head(out, PURGE, id.0),
             Self::Remove { checked, entries } => {
                 put_head(out, REMOVE, *checked);
-                put_entries(out, entries);
+                put_keys(out, entries);
             }
             Self::Cleaned(through) => put_head(out, CLEANED, *through),
         }
@@ -172,16 +173,6 @@ impl IndexStep {
     }
 }
 
-fn put_head(out: &mut BytesMut, step: u8, number: u64) {
-    out.put_u8(step);
-    out.put_u64_le(number);
-}
-
-fn put_entries(out: &mut BytesMut, entries: &[Bytes]) {
-    out.put_u16_le(entries.len() as u16);
-    entries.iter().for_each(|entry| put_string(out, entry));
-}
-
 fn take_entries(reader: &mut Reader<'_>) -> Result<Vec<Bytes>, CommandError> {
-    (0..reader.u16("number of entries")?).map(|_| take_string(reader, "index entry")).collect()
+    reader.list("number of entries", |reader| take_string(reader, "index entry"))
 }

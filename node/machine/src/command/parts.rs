@@ -98,8 +98,7 @@ impl Parts {
 
     /// Reads the fields that follow the step number.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
-        let parts = (0..reader.u16("number of parts")?).map(|_| PartHeader::decode(reader));
-        parts.collect::<Result<_, _>>().map(Self)
+        reader.list("number of parts", PartHeader::decode).map(Self)
     }
 }
 

@@ -139,8 +139,7 @@ impl PatchStep {
     /// Reads the fields that follow the step number `kind`, which is one of [`STEPS`].
     pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         if kind == APPLY {
-            let positions = (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));
-            return Ok(Self::Apply(positions.collect::<Result<_, _>>()?));
+            return reader.list("number of patches", |it| it.u16("position of a patch")).map(Self::Apply);
         }
         let operation = reader.u16("position of a patch")?;
         let reason = match reader.u8("reason")? {

@@ -39,6 +39,15 @@ impl<'a> Reader<'a> {
         Ok(self.payload.slice(start..start + length))
     }
 
+    /// Reads a `u16`, and then that many items.
+    pub(crate) fn list<T>(
+        &mut self,
+        count: &'static str,
+        mut item: impl FnMut(&mut Self) -> Result<T, CommandError>,
+    ) -> Result<Vec<T>, CommandError> {
+        (0..self.u16(count)?).map(|_| item(self)).collect()
+    }
+
     #[inline]
     pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8, CommandError> {
         self.bytes.u8().ok_or(CommandError::Truncated(field))

@@ -430,17 +430,13 @@ impl Step {
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Prepare(transaction) => {
-                out.put_u8(PREPARE);
-                transaction.encode(out);
-            }
+            Self::Prepare(transaction) => put_transaction(out, PREPARE, transaction),
             Self::Expire(sweep) => {
                 out.put_u8(EXPIRE);
                 sweep.encode(out);
             }
             Self::CheckpointLeases { after, elapsed_ms } => {
-                out.put_u8(CHECKPOINT_LEASES);
-                out.put_u64_le(*after);
+                put_head(out, CHECKPOINT_LEASES, *after);
                 out.put_u32_le(*elapsed_ms);
             }
             Self::Patch(step) => step.encode(out),
@@ -449,26 +445,23 @@ impl Step {
             Self::Tags(step) => step.encode(out),
             Self::DeleteSpan(span) => span.encode(out),
             Self::Queue => out.put_u8(QUEUE),
-            Self::Skip(index) => put_versioned(out, SKIP, *index),
-            Self::Adopt(replica) => put_versioned(out, ADOPT, *replica),
-            Self::Fence(epoch) => {
-                out.put_u8(FENCE);
-                out.put_u64_le(*epoch);
-            }
+            Self::Skip(index) => put_head(out, SKIP, *index),
+            Self::Adopt(replica) => put_head(out, ADOPT, *replica),
+            Self::Fence(epoch) => put_head(out, FENCE, *epoch),
             Self::Transfer(step) => step.encode(out),
-            Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
+            Self::AdvanceClock(version) => put_head(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
                 match decision {
                     Decision::Abort => out.put_u8(ABORT),
                     Decision::Commit { version: 0 } => out.put_u8(COMMIT),
-                    Decision::Commit { version } => put_versioned(out, COMMIT_AT, *version),
+                    Decision::Commit { version } => put_head(out, COMMIT_AT, *version),
                 }
                 transaction.encode(out);
             }
             Self::Decide { transaction, others, above } => {
                 match above {
                     0 => out.put_u8(DECIDE),
-                    above => put_versioned(out, DECIDE_ABOVE, *above),
+                    above => put_head(out, DECIDE_ABOVE, *above),
                 }
                 transaction.encode(out);
                 out.put_u16_le(others.len() as u16);
@@ -487,19 +480,13 @@ impl Step {
             Self::History(step) => step.encode(out),
             Self::Index(step) => step.encode(out),
             Self::Unique(step) => step.encode(out),
-            Self::Settle(transaction) => {
-                out.put_u8(SETTLE);
-                transaction.encode(out);
-            }
+            Self::Settle(transaction) => put_transaction(out, SETTLE, transaction),
             Self::Forget(transactions) => {
                 out.put_u8(FORGET);
                 out.put_u16_le(transactions.len() as u16);
                 transactions.iter().for_each(|transaction| transaction.encode(out));
             }
-            Self::Freeze(transaction) => {
-                out.put_u8(FREEZE);
-                transaction.encode(out);
-            }
+            Self::Freeze(transaction) => put_transaction(out, FREEZE, transaction),
             Self::PrepareRanges { transaction, ranges, predicates } => {
                 out.put_u8(if predicates.is_empty() { PREPARE_RANGES } else { PREPARE_PREDICATES });
                 transaction.encode(out);
@@ -608,9 +595,15 @@ pub(super) fn skip_common(bytes: &[u8]) -> Option<&[u8]> {
     }
 }
 
-fn put_versioned(out: &mut BytesMut, step: u8, version: u64) {
+/// Appends a step number and the step's first field.
+pub(super) fn put_head(out: &mut BytesMut, step: u8, field: u64) {
     out.put_u8(step);
-    out.put_u64_le(version);
+    out.put_u64_le(field);
+}
+
+fn put_transaction(out: &mut BytesMut, step: u8, transaction: &TransactionId) {
+    out.put_u8(step);
+    transaction.encode(out);
 }
 
 fn count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, CommandError> {

@@ -368,20 +368,11 @@ impl TransferStep {
 
     /// The length of the encoding after the step number.
     pub(super) fn fields_bytes(&self) -> usize {
-        let keys_bytes = |keys: &[Bytes]| 2 + keys.iter().map(|key| 2 + key.len()).sum::<usize>();
         let action_bytes = match &self.action {
             TransferAction::Accept(_) => RANGE_BYTES,
             TransferAction::Offer(_) => RANGE_BYTES + 4,
-            TransferAction::Import(Import {
-                cursor,
-                states,
-                deleted,
-                history,
-                sessions,
-                records,
-                claims,
-                ..
-            }) => {
+            TransferAction::Import(import) => {
+                let Import { cursor, states, deleted, history, sessions, records, claims, .. } = import;
                 8 + (2 + cursor.len())
                     + (2 + states.len() * KEY_STATE_BYTES)
                     + keys_bytes(deleted)
@@ -548,18 +539,16 @@ impl Import {
 
     fn decode(reader: &mut Reader<'_>, lease_ttls: LeaseTtls) -> Result<Self, CommandError> {
         let (sequence, cursor) = (reader.u64("sequence")?, take_string(reader, "cursor")?);
-        let states = (0..reader.u16("number of puts")?).map(|_| {
+        let states = reader.list("number of puts", |reader| {
             let version = reader.u64("key's version")?;
             let deadline = Deadline { at_ms: reader.u64("deadline")?, lease_ms: reader.u32("lease TTL")? };
             Ok(KeyState { version, deadline })
-        });
-        let states = states.collect::<Result<_, CommandError>>()?;
+        })?;
         let deleted = take_keys(reader)?;
-        let history = (0..reader.u16("number of history records")?).map(|_| {
+        let history = reader.list("number of history records", |reader| {
             let key = take_string(reader, "record's key")?;
             HistoryRecord::decode(&key, take_block(reader)?).ok_or(CommandError::InvalidTransferStep)
-        });
-        let history = history.collect::<Result<_, CommandError>>()?;
+        })?;
         let sessions = Some(take_block(reader)?).filter(|block| !block.is_empty()).map(SessionChunk::decode);
         let sessions = sessions.transpose().map_err(|_| CommandError::InvalidTransferStep)?;
         let records = take_records(reader)?;
@@ -614,13 +603,17 @@ fn record_bytes(record: &HistoryRecord) -> usize {
     2 + record.key().len() + 4 + record.value().len()
 }
 
-fn put_keys(out: &mut BytesMut, keys: &[Bytes]) {
+pub(super) fn keys_bytes(keys: &[Bytes]) -> usize {
+    2 + keys.iter().map(|key| 2 + key.len()).sum::<usize>()
+}
+
+pub(super) fn put_keys(out: &mut BytesMut, keys: &[Bytes]) {
     out.put_u16_le(keys.len() as u16);
     keys.iter().for_each(|key| put_string(out, key));
 }
 
 fn take_keys(reader: &mut Reader<'_>) -> Result<Vec<Bytes>, CommandError> {
-    (0..reader.u16("number of keys")?).map(|_| take_string(reader, "key")).collect()
+    reader.list("number of keys", |reader| take_string(reader, "key"))
 }
 
 fn take_index_ids(reader: &mut Reader<'_>) -> Result<Vec<IndexId>, CommandError> {

@@ -270,9 +270,8 @@ impl UniqueStep {
             REFUSE => {
                 let operation = FailedOperation::decode(reader.u16("operation")?);
                 let index = IndexId(reader.u64("index id")?);
-                let patches =
-                    (0..reader.u16("number of patches")?).map(|_| reader.u16("position of a patch"));
-                Self::Refuse { operation, index, patches: patches.collect::<Result<_, _>>()? }
+                let patches = reader.list("number of patches", |reader| reader.u16("position of a patch"))?;
+                Self::Refuse { operation, index, patches }
             }
             step => return Err(CommandError::UnknownStep(step)),
         })
@@ -289,9 +288,9 @@ pub(super) fn put_claims(out: &mut BytesMut, claims: &[Claim]) {
 }
 
 pub(super) fn take_claims(reader: &mut Reader<'_>) -> Result<Vec<Claim>, CommandError> {
-    let claims = (0..reader.u16("number of claims")?)
-        .map(|_| Claim::decode(&take_string(reader, "claim")?).ok_or(CommandError::InvalidUniqueStep));
-    claims.collect()
+    reader.list("number of claims", |reader| {
+        Claim::decode(&take_string(reader, "claim")?).ok_or(CommandError::InvalidUniqueStep)
+    })
 }
 
 pub(crate) fn take_name(reader: &mut Reader<'_>) -> Result<String, CommandError> {
@@ -314,11 +313,8 @@ pub(crate) fn put_duplicates(out: &mut BytesMut, duplicates: &[Duplicate]) {
 
 /// Reads duplicates and copies their keys, so that they pin no frame in memory.
 pub(crate) fn take_duplicates(reader: &mut Reader<'_>) -> Result<Vec<Duplicate>, CommandError> {
-    let mut duplicates = Vec::new();
-    for _ in 0..reader.u16("number of duplicates")? {
+    reader.list("number of duplicates", |reader| {
         let (key, other) = (take_string(reader, "duplicate")?, take_string(reader, "duplicate")?);
-        duplicates
-            .push(Duplicate { key: Bytes::copy_from_slice(&key), other: Bytes::copy_from_slice(&other) });
-    }
-    Ok(duplicates)
+        Ok(Duplicate { key: Bytes::copy_from_slice(&key), other: Bytes::copy_from_slice(&other) })
+    })
 }

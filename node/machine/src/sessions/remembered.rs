@@ -138,9 +138,7 @@ impl Remembered {
             Outcome::Applied(operations) => {
                 FinalOutcome::Applied { version, results: Results::of(operations) }
             }
-            Outcome::AddFailed { operation, error } => {
-                FinalOutcome::AddFailed { operation: *operation, error: *error }
-            }
+            &Outcome::AddFailed { operation, error } => FinalOutcome::AddFailed { operation, error },
             &Outcome::PatchFailed { operation, error } => FinalOutcome::PatchFailed { operation, error },
             &Outcome::UniqueViolation { operation, index } => {
                 FinalOutcome::UniqueViolation { operation, index }
@@ -229,9 +227,7 @@ impl FinalOutcome {
     fn outcome(&self) -> Outcome {
         match self {
             Self::Applied { version, results } => Outcome::Applied(results.outcomes(*version).collect()),
-            Self::AddFailed { operation, error } => {
-                Outcome::AddFailed { operation: *operation, error: *error }
-            }
+            &Self::AddFailed { operation, error } => Outcome::AddFailed { operation, error },
             &Self::PatchFailed { operation, error } => Outcome::PatchFailed { operation, error },
             &Self::UniqueViolation { operation, index } => Outcome::UniqueViolation { operation, index },
             Self::ConditionFailed { operation, current_version } => {
