@@ -55,10 +55,7 @@ impl AdminCommands {
             self.running.set(self.running.get() + 1);
             let result = self.run(shard, command, deadline).await;
             self.running.set(self.running.get() - 1);
-            match result {
-                Ok(view) => responder.message(&view),
-                Err(failure) => responder.fail(&failure),
-            }
+            responder.result(result);
         })
     }
 

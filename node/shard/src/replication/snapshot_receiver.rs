@@ -97,10 +97,7 @@ impl SnapshotReceiver {
     pub fn on_begin(self: &Rc<Self>, begin: v1::SnapshotBegin, responder: Responder) {
         let receiver = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "snapshot-begin", async move {
-            match receiver.begin(begin).await {
-                Ok(reply) => responder.message(&reply),
-                Err(failure) => responder.fail(&failure),
-            }
+            responder.result(receiver.begin(begin).await);
         });
     }
 
@@ -108,10 +105,7 @@ impl SnapshotReceiver {
     pub fn on_chunk(self: &Rc<Self>, chunk: v1::SnapshotChunk, responder: Responder) {
         let receiver = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "snapshot-chunk", async move {
-            match receiver.receive_chunk(chunk).await {
-                Ok(reply) => responder.message(&reply),
-                Err(failure) => responder.fail(&failure),
-            }
+            responder.result(receiver.receive_chunk(chunk).await);
         });
     }
 
