@@ -32,7 +32,7 @@ use crate::indexes::{INDEXES_BYTES_MAX, IndexId, Indexes};
 use crate::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::sessions::{SESSIONS_BYTES_MAX, SessionCheck, Sessions};
+use crate::sessions::{SESSIONS_BYTES_MAX, Sessions};
 use crate::tags::TagCheck;
 use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::unique::UniqueIndexes;
@@ -397,9 +397,8 @@ impl Machine {
         versions: &impl KeyVersions,
     ) -> Applied {
         let (incoming, operations) = (self.session_request(command), command.operations());
-        match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
-            SessionCheck::Apply => {}
-            SessionCheck::Respond(outcome) => return outcome.alone(),
+        if let Err(outcome) = self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
+            return outcome.alone();
         }
         let mut applied = self.change(self.version(), expiry_time_ms, operations, versions);
         ranks::rank_failure(self.placement(), command, &mut applied.outcome);

@@ -8,7 +8,6 @@
 use crate::command::patch::{PatchStep, Rejection};
 use crate::command::{Condition, Operation, WriteCommand};
 use crate::expiry::HELD_LEASE;
-use crate::sessions::SessionCheck;
 use crate::{Applied, FailedOperation, KeyVersions, Machine, Outcome};
 
 impl Machine {
@@ -22,9 +21,7 @@ impl Machine {
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder).alone();
         }
-        if let SessionCheck::Respond(outcome) =
-            self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
-        {
+        if let Err(outcome) = self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
             return outcome.alone();
         }
         let applied = self.change(self.version(), self.log_time_ms, operations, versions);

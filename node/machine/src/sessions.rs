@@ -157,15 +157,6 @@ impl SessionRequest {
     }
 }
 
-/// What to do with a command.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SessionCheck {
-    /// The command is new: apply it, then pass its outcome to [`Sessions::remember`].
-    Apply,
-    /// Return this outcome, and apply nothing.
-    Respond(Outcome),
-}
-
 impl Sessions {
     /// How many sessions the shard remembers, in all slices.
     pub fn len(&self) -> usize {
@@ -220,8 +211,12 @@ impl Sessions {
     }
 
     /// Decides whether to apply a command at log time `now_ms`, and registers its session if necessary. If `may_evict`
-    /// is set, a full table evicts idle sessions.
-    pub fn admit(&mut self, incoming: SessionRequest, now_ms: u64, may_evict: bool) -> SessionCheck {
+    /// is set, a full table evicts idle sessions. The caller applies an admitted command, and then passes its outcome
+    /// to [`Sessions::remember`].
+    ///
+    /// # Errors
+    /// The outcome to return instead of applying the command: a remembered one, or a refusal.
+    pub fn admit(&mut self, incoming: SessionRequest, now_ms: u64, may_evict: bool) -> Result<(), Outcome> {
         if !self.is_unsliced() {
             self.clean_up(incoming, now_ms);
         }

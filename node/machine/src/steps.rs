@@ -8,7 +8,6 @@ use krita_proto::sharding::ShardNumber;
 
 use crate::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::command::{Action, Expiry, Operation, PutValue, WriteCommand};
-use crate::sessions::SessionCheck;
 use crate::transactions::LockTime;
 use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
 
@@ -139,11 +138,11 @@ impl Machine {
     fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
         let incoming = self.session_request(command);
         match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
-            SessionCheck::Apply => {
+            Ok(()) => {
                 self.sessions.remember(incoming, 0, &failure);
                 failure
             }
-            SessionCheck::Respond(outcome) => outcome,
+            Err(outcome) => outcome,
         }
     }
 

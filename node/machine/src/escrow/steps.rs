@@ -9,7 +9,6 @@ use super::{Escrow, Held, Lane, Reservation, Stored, Sum, Verdict};
 use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Action, Condition, Operation, WriteCommand};
 use crate::evaluate::{FoundKey, failed_at};
-use crate::sessions::SessionCheck;
 use crate::steps::adds_as_puts;
 use crate::{Applied, Changes, KeyVersions, Machine, OperationOutcome, Outcome, ranks};
 
@@ -87,9 +86,7 @@ impl Machine {
             return locked.alone();
         }
         let incoming = self.session_request(command);
-        if let SessionCheck::Respond(outcome) =
-            self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
-        {
+        if let Err(outcome) = self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
             return outcome.alone();
         }
         let mut applied = match self.evaluate_in_escrow(transaction, operations, keys, WithoutAccount::Write)

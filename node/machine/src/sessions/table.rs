@@ -11,7 +11,7 @@ use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;
 use crate::sessions::{
     EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS,
-    SESSIONS_MAX, SessionCheck, SessionRequest,
+    SESSIONS_MAX, SessionRequest,
 };
 use crate::{MachineError, Outcome, TRUNCATED};
 
@@ -91,39 +91,35 @@ impl Table {
         now_ms: u64,
         may_evict: bool,
         bytes_max: usize,
-    ) -> SessionCheck {
+    ) -> Result<(), Outcome> {
         let request = incoming.request;
         self.expire(request.session, now_ms);
         if request.session == 0 {
-            return SessionCheck::Apply;
+            return Ok(());
         }
-        let mut session_check = self.decide(incoming, now_ms, bytes_max);
+        let mut admission = self.decide(incoming, now_ms, bytes_max);
         for _ in 0..EXPIRED_PER_COMMAND {
-            if !may_evict || session_check != SessionCheck::Respond(Outcome::SessionsFull) {
+            if !may_evict || admission != Err(Outcome::SessionsFull) {
                 break;
             }
             if !self.forget_idle(now_ms) {
                 break;
             }
-            session_check = self.decide(incoming, now_ms, bytes_max);
+            admission = self.decide(incoming, now_ms, bytes_max);
         }
-        match session_check {
-            SessionCheck::Apply => {
-                let session = Session {
-                    last_used_ms: now_ms,
-                    listed_ms: now_ms,
-                    watermark: request.lowest_unacknowledged.max(1),
-                    results: BTreeMap::new(),
-                    is_closed: false,
-                };
-                if let Entry::Vacant(entry) = self.by_id.entry(request.session) {
-                    entry.insert(session);
-                    self.by_use.insert((now_ms, request.session));
-                }
-                SessionCheck::Apply
-            }
-            SessionCheck::Respond(outcome) => SessionCheck::Respond(outcome),
+        admission?;
+        let session = Session {
+            last_used_ms: now_ms,
+            listed_ms: now_ms,
+            watermark: request.lowest_unacknowledged.max(1),
+            results: BTreeMap::new(),
+            is_closed: false,
+        };
+        if let Entry::Vacant(entry) = self.by_id.entry(request.session) {
+            entry.insert(session);
+            self.by_use.insert((now_ms, request.session));
         }
+        Ok(())
     }
 
     pub(super) fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
@@ -140,20 +136,20 @@ impl Table {
     }
 
     /// Decides whether to apply a command, without evicting or registering a session.
-    fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> SessionCheck {
-        let session_check = self
+    fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> Result<(), Outcome> {
+        let admission = self
             .admit_known(incoming, now_ms)
             .unwrap_or_else(|| self.admit_unknown(incoming.request, now_ms));
         let fits = self.result_bytes + incoming.result_bytes <= RESULT_BYTES_MAX
             && self.bytes() + SESSION_BYTES + incoming.result_bytes <= bytes_max;
-        match session_check {
-            SessionCheck::Apply if !fits => SessionCheck::Respond(Outcome::SessionsFull),
-            session_check => session_check,
+        match admission {
+            Ok(()) if !fits => Err(Outcome::SessionsFull),
+            admission => admission,
         }
     }
 
     /// Returns `None` if the session is unknown.
-    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Option<SessionCheck> {
+    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Option<Result<(), Outcome>> {
         let request = incoming.request;
         let session = self.by_id.get_mut(&request.session)?;
         session.last_used_ms = now_ms;
@@ -166,34 +162,34 @@ impl Table {
             }
         }
         if request.sequence < session.watermark {
-            return Some(SessionCheck::Respond(Outcome::SessionUnknown));
+            return Some(Err(Outcome::SessionUnknown));
         }
         if let Some(remembered) = session.results.get(&request.sequence) {
-            return Some(SessionCheck::Respond(remembered.outcome_for(incoming.digest)));
+            return Some(Err(remembered.outcome_for(incoming.digest)));
         }
         if session.is_closed {
-            return Some(SessionCheck::Respond(Outcome::SessionUnknown));
+            return Some(Err(Outcome::SessionUnknown));
         }
         if request.sequence - session.watermark >= SEQUENCE_WINDOW {
-            return Some(SessionCheck::Respond(Outcome::SequenceOutOfWindow));
+            return Some(Err(Outcome::SequenceOutOfWindow));
         }
-        Some(SessionCheck::Apply)
+        Some(Ok(()))
     }
 
-    fn admit_unknown(&self, request: RequestId, now_ms: u64) -> SessionCheck {
+    fn admit_unknown(&self, request: RequestId, now_ms: u64) -> Result<(), Outcome> {
         let until = request.register_until_ms;
         let may_register = until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS;
         let watermark = request.lowest_unacknowledged.max(1);
         if !may_register || request.sequence < watermark {
-            return SessionCheck::Respond(Outcome::SessionUnknown);
+            return Err(Outcome::SessionUnknown);
         }
         if request.sequence - watermark >= SEQUENCE_WINDOW {
-            return SessionCheck::Respond(Outcome::SequenceOutOfWindow);
+            return Err(Outcome::SequenceOutOfWindow);
         }
         if self.by_id.len() >= SESSIONS_MAX {
-            return SessionCheck::Respond(Outcome::SessionsFull);
+            return Err(Outcome::SessionsFull);
         }
-        SessionCheck::Apply
+        Ok(())
     }
 
     /// Forgets a few expired sessions. The session `requested` is always among them if it has expired.

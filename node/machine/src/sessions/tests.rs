@@ -24,11 +24,11 @@ fn write_with(sessions: &mut Sessions, slice: u32, request: RequestId, now_ms: u
         digest: 0,
     };
     match sessions.admit(incoming, now_ms, true) {
-        SessionCheck::Apply => {
+        Ok(()) => {
             sessions.remember(incoming, results[0].version, &new);
             new
         }
-        SessionCheck::Respond(outcome) => outcome,
+        Err(outcome) => outcome,
     }
 }
 

@@ -41,7 +41,6 @@ use crate::command::unique::{
 use crate::command::{CommandError, Reader, WriteCommand};
 use crate::indexes::{INDEXES_MAX, IndexId, POSITION_BYTES_MAX, put_string, take_string};
 use crate::ownership::Stage;
-use crate::sessions::SessionCheck;
 use crate::spaces::CLAIMS;
 use crate::{Applied, Changes, FailedOperation, KeyVersions, Machine, MachineError, Outcome};
 
@@ -420,9 +419,7 @@ impl Machine {
             return Outcome::Locked(holder);
         }
         let incoming = self.session_request(command);
-        if let SessionCheck::Respond(outcome) =
-            self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
-        {
+        if let Err(outcome) = self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
             return outcome;
         }
         let outcome = match self.run_checks(command, versions) {
