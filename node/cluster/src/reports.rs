@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_metadata::wire::node_to_wire;
-use krita_node_metadata::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
+use krita_node_metadata::{FEATURE_MIN, Member, NodeDescription, NodeNumber, Version};
 use krita_node_request::Lifecycle;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
@@ -59,15 +60,14 @@ impl<H: ShardRequests> Reporter<H> {
                 timeout_ms: DESCRIBE_TIMEOUT.as_millis() as u32,
                 id: None,
             };
-            if let Err(failure) = self.shards.send_request(&change).await {
+            let failure = self.shards.send_request(&change).await.err();
+            if let Some(failure) = &failure {
                 tracing::debug!(
                     reason = failure.message,
                     "cannot update this node's entry in the cluster metadata yet"
                 );
-                self.record_description(Some(failure.logged()));
-            } else {
-                self.record_description(None);
             }
+            self.record_description(failure.as_ref().map(Failure::logged));
         }
     }
 
@@ -96,19 +96,16 @@ impl<H: ShardRequests> Reporter<H> {
 
     /// Whether this node is a founder that has not described itself yet.
     fn is_placeholder(&self) -> bool {
-        self.replicas.cluster().is_some_and(|cluster| {
-            cluster
-                .state
-                .member(NodeNumber(cluster.node_number))
-                .is_some_and(|member| member.version == Version(0))
-        })
+        self.own_entry().is_some_and(|member| member.version == Version(0))
     }
 
     fn is_description_outdated(&self) -> bool {
-        self.replicas.cluster().is_some_and(|cluster| {
-            let member = cluster.state.member(NodeNumber(cluster.node_number));
-            member.is_some_and(|member| member.node != self.description)
-        })
+        self.own_entry().is_some_and(|member| member.node != self.description)
+    }
+
+    fn own_entry(&self) -> Option<Member> {
+        let cluster = self.replicas.cluster()?;
+        cluster.state.member(NodeNumber(cluster.node_number)).cloned()
     }
 }
 

@@ -20,7 +20,6 @@ use krita_node_request::{CoreMesh, LocalNode, MetaView, RunningConfig};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;
-use krita_node_shard::replica::idempotency_records::record_bytes;
 use krita_node_shard::replica::source::Counters;
 use krita_node_shard::replica::views::Views;
 use krita_node_shard::replication::copies::under_replicated;
@@ -32,7 +31,7 @@ use krita_runtime::{CoreId, Runtime, join_all};
 
 use crate::host::CoreRequests;
 use crate::overload;
-use crate::status::StatusReporter;
+use crate::status::{StatusReporter, data_bytes, is_suspect};
 
 /// An upper bound on the size of the files that are read from `/proc`.
 const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
@@ -194,11 +193,8 @@ impl Scraper {
             if let Some(distance) =
                 self.peers.distance_to(member.number).filter(|_| self.node.is_first_core())
             {
-                sample.add_fraction(
-                    Id::PeerRoundTrip,
-                    &[&member.node_id],
-                    f64::from(distance.round_trip_us) / 1e6,
-                );
+                let seconds = f64::from(distance.round_trip_us) / 1e6;
+                sample.add_fraction(Id::PeerRoundTrip, &[&member.node_id], seconds);
             }
         }
         let links = self.peers.usage();
@@ -238,11 +234,8 @@ impl Scraper {
             serving.replicas.values().filter_map(Replica::led_machine).flat_map(|it| it.unique().all());
         let failed = unique.filter(|index| matches!(index.verification, Verification::Failed(_)));
         sample.add(Id::UniqueIndexesFailed, &[], failed.count() as u64);
-        sample.add(
-            Id::IndexBytes,
-            &[],
-            serving.replicas.values().map(|replica| replica.state().index_bytes()).sum(),
-        );
+        let bytes = serving.replicas.values().map(|replica| replica.state().index_bytes());
+        sample.add(Id::IndexBytes, &[], bytes.sum());
     }
 
     fn sample_tags(&self, serving: &Serving, sample: &mut CoreSample) {
@@ -257,11 +250,8 @@ impl Scraper {
     fn sample_history(&self, serving: &Serving, sample: &mut CoreSample) {
         let histories = || serving.replicas.values().filter_map(|replica| replica.state().history());
         sample.add(Id::HistoryBytes, &[], histories().map(|history| history.buckets().bytes()).sum());
-        sample.add(
-            Id::HistoryRecordings,
-            &[],
-            histories().map(|history| history.recordings().len() as u64).sum(),
-        );
+        let recordings = histories().map(|history| history.recordings().len() as u64);
+        sample.add(Id::HistoryRecordings, &[], recordings.sum());
         sample.add(Id::HistorySpaceTrims, &[], self.counters.history_trims_for_space.get());
         let oldest_ms = histories().filter_map(|history| history.buckets().oldest_ms()).min();
         let age_ms = oldest_ms.map_or(0, |oldest_ms| self.clock.now_ms().saturating_sub(oldest_ms));
@@ -269,7 +259,7 @@ impl Scraper {
     }
 
     fn sample_node(&self, sample: &mut CoreSample) {
-        let config = self.node.config();
+        let (config, input) = (self.node.config(), self.node.input());
         let space = self.peers.own_space();
         let guard = self.replicas.serving();
         sample.add(Id::Serving, &[], u64::from(guard.is_some()));
@@ -299,7 +289,7 @@ impl Scraper {
                 sample.add(Id::ProtectionLost, &[loss.describe().reason], u64::from(lost == Some(loss)));
             }
             for (token, rate) in serving.cluster.state.rates() {
-                let totals = self.node.input().rates.totals(token);
+                let totals = input.rates.totals(token);
                 sample.add(Id::TokenRateLimit, &[token], rate.into());
                 sample.add(Id::TokenRateUnits, &[token], totals.units);
                 sample.add(Id::TokenRateRejections, &[token], totals.rejections);
@@ -310,25 +300,25 @@ impl Scraper {
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
         }
-        let clients_max = self.node.input().descriptors.clients_max(self.running.config().connections_max);
+        let clients_max = input.descriptors.clients_max(self.running.config().connections_max);
         sample.add(Id::ConnectionsMax, &[], u64::from(clients_max));
-        if let Some(limit) = self.node.input().descriptors.limit() {
+        if let Some(limit) = input.descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);
         }
         if let Some(bytes) = self.running.config().memory_bytes {
             sample.add(Id::MemoryLimit, &[], bytes);
         }
-        sample.add(Id::AuditDropped, &[], self.node.input().audit.dropped());
-        sample.add(Id::AuditFailing, &[], u64::from(self.node.input().audit.problem().is_some()));
+        sample.add(Id::AuditDropped, &[], input.audit.dropped());
+        sample.add(Id::AuditFailing, &[], u64::from(input.audit.problem().is_some()));
         for safeguard in Safeguard::ALL {
-            let is_on = !self.node.input().safeguards.missing().contains(safeguard);
+            let is_on = !input.safeguards.missing().contains(safeguard);
             sample.add(Id::SafeguardEnabled, &[safeguard.label()], u64::from(is_on));
         }
-        let spans = self.node.input().spans.counts();
+        let spans = input.spans.counts();
         sample.add(Id::SpansExported, &[], spans.exported);
         sample.add(Id::SpansDropped, &[], spans.dropped);
         sample.add(Id::TracesSkipped, &[], spans.skipped);
-        let jwts = self.node.input().jwts.as_ref().map(|it| it.counts()).unwrap_or_default();
+        let jwts = input.jwts.as_ref().map(|it| it.counts()).unwrap_or_default();
         sample.add(Id::JwtVerifications, &[], jwts.verifications);
         sample.add(Id::JwtRejections, &[], jwts.rejections);
         sample.add(Id::JwtIssuersFailing, &[], jwts.issuers_failing);
@@ -336,14 +326,10 @@ impl Scraper {
         let uptime = self.runtime.now().since(self.node.started_at());
         sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
-        sample.add(Id::BuildInfo, &[self.node.input().build.version], 1);
-        let encryption = self.node.input().encryption.status().unwrap_or_default();
+        sample.add(Id::BuildInfo, &[input.build.version], 1);
+        let encryption = input.encryption.status().unwrap_or_default();
         sample.add(Id::EncryptionDataKey, &[], encryption.data_key);
-        sample.add(
-            Id::MasterKeyUnusable,
-            &[],
-            u64::from(self.node.input().encryption.keys().problem.is_some()),
-        );
+        sample.add(Id::MasterKeyUnusable, &[], u64::from(input.encryption.keys().problem.is_some()));
         sample.add(Id::EncryptionRemaining, &["plaintext"], encryption.plaintext_bytes);
         sample.add(Id::EncryptionRemaining, &["old_key"], encryption.old_key_bytes);
         sample.add(Id::LeaderLease, &[], u64::from(self.running.config().leader_lease.is_on()));
@@ -426,11 +412,7 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
     }
     let count = |is: fn(&Replica) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
     sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.group().leader().is_none()));
-    sample.add(
-        Id::ShardsSuspect,
-        &[],
-        count(|it| it.lifecycle().is_suspect() || it.lifecycle().lacks_state()),
-    );
+    sample.add(Id::ShardsSuspect, &[], count(is_suspect));
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
     sample.add(Id::RaftUncommitted, &[], uncommitted);
@@ -446,11 +428,7 @@ fn sample_replica(replica: &Replica, sample: &mut CoreSample) {
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
     sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
     sample.add(Id::ShardKeys, &[&shard], replica.state().owned_keys_estimate());
-    sample.add(
-        Id::ShardBytes,
-        &[&shard],
-        replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica.state()),
-    );
+    sample.add(Id::ShardBytes, &[&shard], data_bytes(replica));
     let load = replica.source().load.rates();
     sample.add(Id::ShardLoad, &[&shard], load.reads_per_second + load.writes_per_second);
 }

@@ -230,11 +230,8 @@ impl StatusReporter {
             let reason = if peer.problem.is_empty() { "still connecting" } else { &peer.problem };
             let (node_number, problem) = (peer.node_number, format!("{}{reason}", condition::cut_off(peer)));
             reply.problems.push(problem.clone());
-            reply
-                .condition
-                .get_or_insert_default()
-                .peer_problems
-                .push(v1::PeerProblem { node_number, problem });
+            let condition = reply.condition.get_or_insert_default();
+            condition.peer_problems.push(v1::PeerProblem { node_number, problem });
         }
         if self.peers.own_space().is_full() {
             reply.problems.push("the disk is full: puts are rejected".to_owned());
@@ -350,11 +347,7 @@ impl StatusReporter {
             values_repaired: self.counters.values_repaired.get(),
             logs_scrubbing: self.counters.scrubs_running.get(),
             divergences: self.counters.divergences.get(),
-            shards_suspect: serving
-                .replicas
-                .values()
-                .map(|it| u32::from(it.lifecycle().is_suspect() || it.lifecycle().lacks_state()))
-                .sum(),
+            shards_suspect: serving.replicas.values().filter(|it| is_suspect(it)).count() as u32,
             ..Default::default()
         };
         for log in &serving.logs {
@@ -452,7 +445,7 @@ fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copi
         history_floor: replica.state().history().map_or(0, |history| history.floor()),
         recordings: replica.state().history().map_or(0, |history| history.recordings().len() as u32),
         index_bytes: replica.state().index_bytes(),
-        data_bytes: replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica.state()),
+        data_bytes: data_bytes(replica),
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
         transfer: replica
@@ -468,6 +461,16 @@ fn waiting_transfer(state: &MetaState, replica: &Replica) -> Option<v1::Transfer
     let job = preconditions::job_without_voters(state, replica.shard()).filter(|_| replica.is_leader())?;
     let phase = preconditions::WAITING_FOR_REPLICAS.to_owned();
     Some(v1::TransferProgress { job: job.0, phase, ..Default::default() })
+}
+
+/// Whether status and metrics count the replica as suspect.
+pub(super) fn is_suspect(replica: &Replica) -> bool {
+    replica.lifecycle().is_suspect() || replica.lifecycle().lacks_state()
+}
+
+/// The size of the replica's keys, values and idempotency records.
+pub(super) fn data_bytes(replica: &Replica) -> u64 {
+    replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica.state())
 }
 
 /// Adds another core's part to a node's status.

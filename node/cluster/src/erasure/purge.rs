@@ -81,23 +81,18 @@ impl Purge<'_> {
     async fn run(&self, host: &impl ErasureHost, step: &v1::ErasureStep) -> Result<v1::PurgedShard, Failure> {
         self.eraser.check()?;
         let at_ms = self.eraser.leader.stamp().clock_ms;
+        let purged = v1::PurgedShard { shard: self.shard.0, at_ms, ..Default::default() };
         self.barrier().await?;
         if self.leader.shard() == META_SHARD {
             let index = self.erase_event_prefixes(host).await?;
             let state = self.leader.inspect(|it| it.machine().meta_state().cloned())?.ok_or_else(deposed)?;
             let has_unlisted_watches =
                 !self.list_watched(state.feeds().iter().map(|feed| feed.prefix.clone()));
-            return Ok(v1::PurgedShard {
-                shard: self.shard.0,
-                index,
-                at_ms,
-                has_unlisted_watches,
-                ..Default::default()
-            });
+            return Ok(v1::PurgedShard { index, has_unlisted_watches, ..purged });
         }
         if step.index_only {
             let index = self.leader.inspect(|replica| replica.applied().0)?;
-            return Ok(v1::PurgedShard { shard: self.shard.0, index, at_ms, ..Default::default() });
+            return Ok(v1::PurgedShard { index, ..purged });
         }
         self.await_background_work().await?;
         if self.inspect(Machine::has_deadlines)? {

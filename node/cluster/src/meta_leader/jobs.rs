@@ -193,17 +193,12 @@ async fn execute(
             "the shard leader sent a response that this version does not understand",
         )),
     });
-    match reply {
-        Ok(reply) => {
-            let outcome = reply.outcome();
-            tracing::debug!(job = job.0, ?order, ?outcome, reason = reply.reason, "sent a shard command");
-            Ok(outcome)
-        }
-        Err(failure) => {
-            tracing::debug!(job = job.0, ?order, reason = failure.message, "shard command failed");
-            Err(failure)
-        }
-    }
+    let reply = reply.inspect_err(|failure| {
+        tracing::debug!(job = job.0, ?order, reason = failure.message, "shard command failed");
+    })?;
+    let outcome = reply.outcome();
+    tracing::debug!(job = job.0, ?order, ?outcome, reason = reply.reason, "sent a shard command");
+    Ok(outcome)
 }
 
 /// Returns the job's destination node if the new replica cannot catch up because that node's disk is full. Such a job

@@ -166,15 +166,12 @@ impl<'a, H: MetaGroup + ShardRequests> JobDriver<'a, H> {
                 let result = self.remote(shard).commit(slice_count, action.clone(), Vec::new()).await;
                 let error = result.as_ref().err().map(Failure::logged);
                 self.host.record_attempt("commit a step of a split or merge", shard, error);
-                match &result {
-                    Ok(_) => {
-                        tracing::debug!(job = job.0, shard = shard.0, ?action, "committed a transfer step")
-                    }
-                    Err(failure) => {
-                        tracing::debug!(job = job.0, reason = failure.message, "transfer step failed")
-                    }
+                if let Err(failure) = result {
+                    tracing::debug!(job = job.0, reason = failure.message, "transfer step failed");
+                    return false;
                 }
-                result.is_ok()
+                tracing::debug!(job = job.0, shard = shard.0, ?action, "committed a transfer step");
+                true
             }
             Next::Switch => self.switch().await,
             Next::Fail(reason) => {

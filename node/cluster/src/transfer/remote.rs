@@ -113,26 +113,16 @@ impl Report {
     }
 
     fn from_wire(reply: v1::TransferReply) -> Result<Self, Failure> {
-        let v1::TransferReply {
-            ownership,
-            ready_indexes,
-            stored_bytes,
-            free_bytes,
-            in_use,
-            progress,
-            hash_tags,
-        } = reply;
-        let ownership = Ownership::decode(Some(&ownership).filter(|encoded| !encoded.is_empty()))
+        let ownership = Ownership::decode(Some(&reply.ownership).filter(|encoded| !encoded.is_empty()))
             .map_err(|error| Failure::unavailable(format!("cannot decode a shard's report: {error}")))?;
-        let has_hash_tags = hash_tags.is_some_and(|report| report.state() == v1::hash_tag_report::State::On);
         Ok(Self {
             ownership,
-            ready_indexes,
-            stored_bytes,
-            free_bytes,
-            is_in_use: in_use,
-            has_hash_tags,
-            progress,
+            ready_indexes: reply.ready_indexes,
+            stored_bytes: reply.stored_bytes,
+            free_bytes: reply.free_bytes,
+            is_in_use: reply.in_use,
+            has_hash_tags: reply.hash_tags.is_some_and(|it| it.state() == v1::hash_tag_report::State::On),
+            progress: reply.progress,
         })
     }
 }

@@ -190,24 +190,16 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         }
         // A seed pins files, so it is kept only from one successful chunk to the next.
         let seed = self.seed.take();
-        let report = match self.report.take() {
-            Some(report) => report,
-            None => self.target.inspect().await?,
-        };
+        let report = self.take_report().await?;
         // Wait if the target is in any other stage or its disk is full. The driver handles both cases.
         let Stage::Importing(incoming) = report.stage(self.target.id) else { return Ok(RETRY_INTERVAL) };
         if stage == SourceStage::Offered && report.free_bytes == 0 {
             return Ok(RETRY_INTERVAL);
         }
+        let meta = &self.leader.transfers.meta;
         if stage == SourceStage::Offered
             && report.ownership.accepts_seed(self.target.id)
-            && self
-                .leader
-                .transfers
-                .meta
-                .state()
-                .as_ref()
-                .is_some_and(|state| is_seedable(state, self.target.shard))
+            && meta.state().as_ref().is_some_and(|state| is_seedable(state, self.target.shard))
             && (seed.is_some() || self.seed_attempts < SEED_ATTEMPTS_MAX)
         {
             return self.send_seed(seed).await;
@@ -251,6 +243,14 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
             return Err(deposed());
         }
         Ok((!cursor.is_invalid(term, journal_floor)).then_some(Cursor { term, ..cursor }))
+    }
+
+    /// Takes the target's last report, or requests a new one.
+    async fn take_report(&mut self) -> Result<Report, Failure> {
+        match self.report.take() {
+            Some(report) => Ok(report),
+            None => self.target.inspect().await,
+        }
     }
 
     fn start(&self) -> Result<Cursor, Failure> {
@@ -322,10 +322,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
     }
 
     async fn try_to_seal(&mut self) -> Result<Duration, Failure> {
-        let report = match self.report.take() {
-            Some(report) => report,
-            None => self.target.inspect().await?,
-        };
+        let report = self.take_report().await?;
         let Stage::Importing(incoming) = report.stage(self.target.id) else { return Ok(RETRY_INTERVAL) };
         let cursor = &Cursor::decode(&incoming.cursor).ok_or_else(malformed_cursor)?;
         if report.ownership.range().is_none() && !self.is_new_shard_replicated() {
@@ -400,13 +397,8 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
             true if batch.bytes() > JOURNAL_IMPORT_BYTES_MAX => Section::Sessions(SessionCursor::START),
             true => self.add_sessions(&mut batch, SessionCursor::START)?,
         };
-        self.import(
-            sequence,
-            (batch, keys),
-            Cursor { journal: read.next, part, ..cursor },
-            Phase::HandingOver,
-        )
-        .await?;
+        let cursor = Cursor { journal: read.next, part, ..cursor };
+        self.import(sequence, (batch, keys), cursor, Phase::HandingOver).await?;
         Ok(Duration::ZERO)
     }
 

@@ -15,6 +15,7 @@ use super::encoding::Base64;
 use super::error::ErrorDetail;
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
+use super::queues::unless_empty;
 use super::rules;
 use super::scan::CheckedRange;
 use super::verbatim::Verbatim;
@@ -183,12 +184,12 @@ pub(super) struct Explanation<'a> {
 impl<'a> Explanation<'a> {
     pub(super) fn of_reply(reply: &'a v1::QueryReply) -> Self {
         Self {
-            index: non_empty(&reply.index),
+            index: unless_empty(&reply.index),
             examined: reply.examined,
             shards_scanned: reply.shards_scanned,
-            plan: non_empty(&reply.plan),
-            suggested_index: non_empty(&reply.suggested_index),
-            type_mismatch: non_empty(&reply.type_mismatch),
+            plan: unless_empty(&reply.plan),
+            suggested_index: unless_empty(&reply.suggested_index),
+            type_mismatch: unless_empty(&reply.type_mismatch),
         }
     }
 }
@@ -201,7 +202,7 @@ impl<'a> QueryPage<'a> {
         let check_range = reply.check.as_ref().map(CheckedRange::from_wire);
         Self {
             items: Vec::new(),
-            cursor: non_empty(cursor),
+            cursor: unless_empty(cursor),
             count: *count,
             explain,
             stale: *stale,
@@ -251,7 +252,7 @@ pub(crate) struct Count<'a> {
 
 impl<'a> Count<'a> {
     pub(crate) fn from_wire(reply: &'a v1::QueryReply) -> Self {
-        Self { count: reply.count, cursor: non_empty(&reply.cursor), stale: reply.stale }
+        Self { count: reply.count, cursor: unless_empty(&reply.cursor), stale: reply.stale }
     }
 }
 
@@ -280,7 +281,7 @@ impl<'a> RangeDeleted<'a> {
     pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply, error: Option<ErrorDetail>) -> Self {
         Self {
             deleted: reply.deleted,
-            cursor: non_empty(&reply.cursor),
+            cursor: unless_empty(&reply.cursor),
             queues: reply.queues.iter().cloned().collect_tree(),
             spared_queues: reply.spared_queues.iter().cloned().collect_tree(),
             spared_locks: (reply.spared_locks > 0).then_some(reply.spared_locks),
@@ -308,10 +309,6 @@ pub(super) fn is_embeddable(value: &[u8]) -> bool {
         }
     }
     true
-}
-
-fn non_empty(text: &str) -> Option<&str> {
-    Some(text).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
