@@ -58,6 +58,7 @@ pub(super) struct IndexedView {
     indexes: Arc<LiveIndexes>,
     placement: KeyPlacement,
     reading: Pool,
+    /// The total length of the values that have been read.
     bytes_read: Cell<u64>,
     has_other_spelling: Cell<bool>,
     /// Whether each entry is followed by its stamp, as a build needs it.
@@ -120,11 +121,6 @@ impl IndexedView {
         &self.indexes
     }
 
-    /// The total length of the values that have been read.
-    fn bytes_read(&self) -> u64 {
-        self.bytes_read.get()
-    }
-
     /// Reads the first stored keys of a range, including expired ones, and returns the index entries that each needs.
     /// In a view of one index, they fit into one step.
     pub(super) async fn page_of_keys(&self, range: &KeyRange) -> Result<Page<Entries>, Failure> {
@@ -181,7 +177,7 @@ impl IndexedView {
         let is_full = Cell::new(false);
         let keys = stream::iter(keys).take_while(|_| ready(!is_full.get()));
         let mut reads = keys.map(|(key, slot)| self.read_one(key, slot)).buffered(READS_AT_ONCE);
-        let (mut all, mut paused_at) = (Vec::new(), self.bytes_read());
+        let (mut all, mut paused_at) = (Vec::new(), self.bytes_read.get());
         let (mut count, mut bytes) = (0, 0);
         while let Some(entries) = reads.next().await {
             if is_full.get() {
@@ -195,7 +191,7 @@ impl IndexedView {
             }
             bytes += entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
             all.push(entries);
-            let work = self.bytes_read() + all.len().max(count) as u64 * VALUE_OVERHEAD_BYTES;
+            let work = self.bytes_read.get() + all.len().max(count) as u64 * VALUE_OVERHEAD_BYTES;
             if work >= paused_at + SLICE_BYTES {
                 paused_at = work;
                 self.source.runtime.pause().await;

@@ -47,12 +47,14 @@ enum Phase {
     Paused { since_ms: u64 },
 }
 
-impl AliasSweep {
+impl Default for AliasSweep {
     /// Begins a pass. A new worker needs one, because it does not know which aliases are stored.
-    pub(super) fn begin() -> Self {
+    fn default() -> Self {
         Self { phase: Phase::Running(Bytes::new()), kept: 0, added: 0, has_changed: false }
     }
+}
 
+impl AliasSweep {
     pub(super) fn record_alias(&mut self) {
         self.added += 1;
     }
@@ -75,7 +77,7 @@ impl AliasSweep {
         match &self.phase {
             Phase::Running(next) => next.clone(),
             Phase::Paused { .. } => {
-                *self = Self::begin();
+                *self = Self::default();
                 Bytes::new()
             }
         }
@@ -147,7 +149,7 @@ mod tests {
     #[test]
     fn pass_is_due_only_after_a_change_and_sooner_if_it_can_free_more() {
         let mut sweep =
-            AliasSweep { phase: Phase::Paused { since_ms: 0 }, kept: 1_000, ..AliasSweep::begin() };
+            AliasSweep { phase: Phase::Paused { since_ms: 0 }, kept: 1_000, ..AliasSweep::default() };
         let jobs = v1::QueueCounts { delayed: 1, ..Default::default() };
         assert_eq!(sweep.due_ms(jobs), None);
         sweep.record_change();

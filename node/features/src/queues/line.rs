@@ -16,7 +16,6 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_node_request::queue::layout::{Area, NAME_DIGITS, parse_name};
-use krita_node_request::validated::Action;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -191,12 +190,8 @@ impl<'a> Line<'a> {
     /// Stores the tally in the step that changes it.
     pub(super) fn write(&mut self, plan: &mut Plan<'_>) {
         if std::mem::replace(&mut self.stored_tally, self.tally) != self.tally {
-            let action = if self.tally.jobs == 0 {
-                Action::Delete
-            } else {
-                Action::Put(self.tally.encode_to_vec().into())
-            };
-            plan.write(self.store.layout.key(Area::Tally, ""), action, None);
+            let value = if self.tally.jobs == 0 { Vec::new() } else { self.tally.encode_to_vec() };
+            plan.write_record(Area::Tally, value);
         }
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_failure::Failure;
 use krita_node_request::metrics::queues::Backlog;
-use krita_node_request::queue::layout::{Area, Layout, ParsedKey, parse_name};
+use krita_node_request::queue::layout::{Area, ParsedKey, parse_name};
 use krita_node_shard::replica::queues::KeyChange;
 use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;
@@ -68,8 +68,8 @@ impl Request {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Mailbox {
-    pub(super) layout: Layout,
     pub(super) wake: Notify,
     pub(super) requests: RefCell<Vec<Request>>,
     pub(super) new_jobs: RefCell<NewJobs>,
@@ -113,34 +113,6 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(layout: Layout) -> Self {
-        Self {
-            layout,
-            wake: Notify::new(),
-            requests: RefCell::default(),
-            new_jobs: RefCell::default(),
-            new_since_ms: Cell::new(None),
-            arrivals: Arrivals::default(),
-            claim_changes: RefCell::default(),
-            acknowledged: RefCell::default(),
-            full_disk_version: Cell::new(0),
-            edits: RefCell::default(),
-            has_unlisted_edits: Cell::new(false),
-            alias_sweep: RefCell::new(AliasSweep::begin()),
-            withdrawn: RefCell::default(),
-            has_new_settings: Cell::new(false),
-            is_reconfigured: Cell::new(false),
-            is_full: Cell::new(false),
-            demand: Demand::default(),
-            is_disturbed: Cell::new(false),
-            running_report: RefCell::default(),
-            backlog: Cell::default(),
-            is_changed: Cell::new(false),
-            charged_bytes: Cell::new(0),
-            is_dismissed: Cell::new(false),
-        }
-    }
-
     /// Records a client's change to one of the partition's keys.
     pub(super) fn record(&self, key: ParsedKey<'_>, change: &KeyChange<'_>) {
         if let Some(counts) =
@@ -208,8 +180,8 @@ impl Mailbox {
     }
 
     /// Whether a change disturbs a partition that has no worker.
-    pub(super) fn is_disturbed_by(layout: Layout, key: ParsedKey<'_>, change: &KeyChange<'_>) -> bool {
-        let mailbox = Self::new(layout);
+    pub(super) fn is_disturbed_by(key: ParsedKey<'_>, change: &KeyChange<'_>) -> bool {
+        let mailbox = Self::default();
         mailbox.record(key, change);
         mailbox.is_disturbed.get()
     }
@@ -400,6 +372,7 @@ impl NewJobs {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_request::queue::layout::Layout;
     use prost::Message as _;
 
     use super::*;
@@ -410,7 +383,7 @@ mod tests {
         let disturbs = |area, value: Option<&Bytes>| {
             let key = ParsedKey { prefix: layout.prefix(), area, item: "" };
             let change = KeyChange { key: layout.prefix(), version: 1, value, deadline_ms: value.map(|_| 0) };
-            Mailbox::is_disturbed_by(layout.clone(), key, &change)
+            Mailbox::is_disturbed_by(key, &change)
         };
         assert!(disturbs(Area::Paused, None));
         assert!(!disturbs(Area::New, Some(&value)));

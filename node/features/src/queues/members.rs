@@ -2,13 +2,11 @@
 //! it, so a request to the fixed partitions finds all others. `gate` has the other side.
 
 use krita_node_request::queue::layout::Area;
-use krita_node_request::validated::Action;
 use krita_proto::queue::{PARTITIONS, check_partition};
 use krita_proto::v1;
 use prost::Message as _;
 
 use crate::queues::plan::Plan;
-use crate::queues::store::Store;
 
 /// In the order of their partitions.
 #[derive(Clone, Default, PartialEq)]
@@ -61,10 +59,8 @@ impl Members {
         }
     }
 
-    pub(super) fn write(&self, store: &Store, plan: &mut Plan<'_>) {
-        let value = v1::QueueMembers { members: self.0.clone() }.encode_to_vec();
-        let action = if value.is_empty() { Action::Delete } else { Action::Put(value.into()) };
-        plan.write(store.layout.key(Area::Members, ""), action, None);
+    pub(super) fn write(&self, plan: &mut Plan<'_>) {
+        plan.write_record(Area::Members, v1::QueueMembers { members: self.0.clone() }.encode_to_vec());
     }
 }
 

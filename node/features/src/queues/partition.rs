@@ -290,7 +290,7 @@ impl<'a> Partition<'a> {
         let (mut plan, stored) = (self.plan()?, self.members.clone());
         requests.for_each(|member| self.members.enlist(member));
         if self.members != stored {
-            self.members.write(self.store, &mut plan);
+            self.members.write(&mut plan);
         }
         self.commit(plan).await?;
         // A change of the settings that has missed a new member has committed by now, and the reply must include it.
@@ -319,22 +319,18 @@ impl<'a> Partition<'a> {
     /// Returns the jobs that a receive has claimed, each with only its receipt.
     pub(super) async fn claimed_by(&mut self, receive_id: u64) -> Result<Vec<v1::QueueJob>, Failure> {
         let (store, mut jobs) = (self.store, Vec::new());
+        let job_of = |claim, version| {
+            let receipt = Receipt { partition: store.layout.partition(), claim, version };
+            v1::QueueJob { receipt: receipt.to_string(), ..Default::default() }
+        };
         for claim in self.claims.select(store, |ids| receive_id != 0 && ids.receive == receive_id).await? {
             if let Some(item) = store.get(store.layout.key(Area::Claimed, &claim)).await? {
-                let receipt = Receipt { partition: store.layout.partition(), claim, version: item.version };
-                jobs.push(v1::QueueJob { receipt: receipt.to_string(), ..Default::default() });
+                jobs.push(job_of(claim, item.version));
             }
         }
         let leased =
             self.leases.starting_at(0).filter(|(_, job)| receive_id != 0 && job.receive_id == receive_id);
-        jobs.extend(leased.map(|(claim, job)| {
-            let receipt = Receipt {
-                partition: store.layout.partition(),
-                claim: claim.to_string(),
-                version: job.version,
-            };
-            v1::QueueJob { receipt: receipt.to_string(), ..Default::default() }
-        }));
+        jobs.extend(leased.map(|(claim, job)| job_of(claim.to_string(), job.version)));
         Ok(jobs)
     }
 

@@ -100,6 +100,12 @@ impl<'a> Plan<'a> {
         self.operations.insert(key.clone(), KeyOperation { key, action, condition });
     }
 
+    /// Stores the only record of an area. An empty record is deleted.
+    pub(super) fn write_record(&mut self, area: Area, value: Vec<u8>) {
+        let action = if value.is_empty() { Action::Delete } else { Action::Put(value.into()) };
+        self.write(self.store.layout.key(area, ""), action, None);
+    }
+
     /// Like [`Self::write`] without a version, but also removes the key's earlier deadline, which a blind put would
     /// leave to the sweeper.
     pub(super) fn replace(&mut self, key: Bytes, action: Action) {
@@ -259,9 +265,7 @@ impl<'a> Plan<'a> {
             self.write(layout.key(Area::Group, &name), action, None);
         }
         if self.counts != stored_counts {
-            let value = self.counts.encode_to_vec();
-            let action = if value.is_empty() { Action::Delete } else { Action::Put(value.into()) };
-            self.write(layout.key(Area::Counts, ""), action, None);
+            self.write_record(Area::Counts, self.counts.encode_to_vec());
         }
         if self.operations.is_empty() {
             return Ok(None);

@@ -74,6 +74,7 @@ pub struct Receivers<Q> {
 }
 
 /// What this core knows about one queue.
+#[derive(Default)]
 struct Queue {
     name: String,
     /// By partition. The fixed ones always have a hint.
@@ -321,14 +322,7 @@ impl<Q: Requests> Receivers<Q> {
         let queue = Rc::new(Queue {
             name: name.to_owned(),
             hints: RefCell::new((0..PARTITIONS).map(|fixed| (fixed, Hint::default())).collect_tree()),
-            parked: RefCell::default(),
-            arrivals: Cell::new(0),
-            receivers: Cell::new(0),
-            waiters: Cell::new(0),
-            waits_ms: Cell::new(0),
-            probed_ms: Cell::new(0),
-            used_at: Cell::new(None),
-            last_probe: Mutex::default(),
+            ..Queue::default()
         });
         queues.insert(name.to_owned(), (queue.clone(), slot));
         Ok(queue)

@@ -84,10 +84,14 @@ struct LedShard {
     /// A client has disturbed a partition that did not fit among the pending ones, so every new worker recounts.
     has_unlisted_disturbance: Cell<bool>,
     /// By prefix. A worker removes its own entry when it ends.
-    mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
+    mailboxes: RefCell<BTreeMap<Bytes, (Layout, Rc<Mailbox>)>>,
 }
 
 impl LedShard {
+    fn mailbox(&self, prefix: &[u8]) -> Option<Rc<Mailbox>> {
+        self.mailboxes.borrow().get(prefix).map(|(_, mailbox)| mailbox.clone())
+    }
+
     /// Returns the first of `jobs` new names. Those of earlier terms are below the shard's version, and a tally relies
     /// on a name being no older than its attempt.
     fn reserve_names(&self, attempt: &TransactionId, jobs: usize) -> Option<u64> {
@@ -113,7 +117,7 @@ impl Drop for Subscriber {
     fn drop(&mut self) {
         if let Some(shard) = self.shard() {
             shard.leadership.has_ended.set(true);
-            shard.mailboxes.borrow().values().for_each(|mailbox| mailbox.wake.notify());
+            shard.mailboxes.borrow().values().for_each(|(_, mailbox)| mailbox.wake.notify());
         }
     }
 }
@@ -157,8 +161,8 @@ impl<Q: Requests> QueueService<Q> {
         }
         self.cache.trim();
         let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();
-        for mailbox in &mailboxes {
-            backlogs.entry(mailbox.layout.queue()).or_default().include(mailbox.backlog.get());
+        for (layout, mailbox) in &mailboxes {
+            backlogs.entry(layout.queue()).or_default().include(mailbox.backlog.get());
         }
         self.metrics.queues.set_backlogs(backlogs, self.clock.now_ms());
     }
@@ -340,7 +344,7 @@ impl<Q: Requests> QueueService<Q> {
         let mut layouts: Vec<Layout> =
             early_keys.iter().filter_map(|key| Layout::of_prefix(layout::parse(key)?.prefix)).collect();
         if let Some(previous) = previous {
-            layouts.extend(previous.mailboxes.borrow().values().map(|mailbox| mailbox.layout.clone()));
+            layouts.extend(previous.mailboxes.borrow().values().map(|(layout, _)| layout.clone()));
         }
         layouts.iter().for_each(|layout| drop(self.open_or_defer(&shard, layout)));
         self.runtime.spawn(TaskClass::Background, "find-queues", self.clone().open_registered(shard.clone()));
@@ -397,14 +401,14 @@ impl<Q: Requests> QueueService<Q> {
         let Some(key) = layout::parse(change.key) else {
             // A client that deletes all keys also deletes the registry.
             if let Some(layout) = Layout::of_registration(change.key)
-                && let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix())
+                && let Some(mailbox) = shard.mailbox(layout.prefix())
             {
                 mailbox.is_reconfigured.set(true);
                 mailbox.notify_of_change();
             }
             return;
         };
-        let known = shard.mailboxes.borrow().get(key.prefix).cloned();
+        let known = shard.mailbox(key.prefix);
         // A key that has merely expired starts no worker.
         let is_expiry = change.deadline_ms.is_none() && matches!(key.area, Area::Timer | Area::Deduplication);
         let layout = || Layout::of_prefix(key.prefix).filter(|_| !is_expiry);
@@ -416,7 +420,7 @@ impl<Q: Requests> QueueService<Q> {
             self.metrics.queues.count(JobEvent::Sent);
         }
         // A later load finds every other effect of the change in the keys.
-        if layout().is_some_and(|layout| Mailbox::is_disturbed_by(layout, key, change)) {
+        if layout().is_some() && Mailbox::is_disturbed_by(key, change) {
             let mut pending = self.pending.borrow_mut();
             match pending.get_mut(&(shard.number, Bytes::copy_from_slice(key.prefix))) {
                 Some(is_disturbed) => *is_disturbed = true,
@@ -441,25 +445,25 @@ impl<Q: Requests> QueueService<Q> {
 
     /// Like [`Self::open`], but takes no place that is left to requests.
     fn open_if_spare(&self, shard: &Rc<LedShard>, layout: &Layout) -> Option<Rc<Mailbox>> {
-        let known = shard.mailboxes.borrow().get(layout.prefix()).cloned();
+        let known = shard.mailbox(layout.prefix());
         known.or_else(|| self.cache.has_capacity().then(|| self.open(shard, layout.clone()))?)
     }
 
     /// Returns the partition's mailbox, and starts its worker if it has none. Returns `None` at the core's limit. A
     /// worker whose shard does not own the partition ends at once.
     fn open(&self, shard: &Rc<LedShard>, layout: Layout) -> Option<Rc<Mailbox>> {
-        if let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix()) {
-            return Some(mailbox.clone());
+        if let Some(mailbox) = shard.mailbox(layout.prefix()) {
+            return Some(mailbox);
         }
         if !self.cache.add_worker() {
             return None;
         }
-        let (prefix, mailbox) = (layout.prefix().clone(), Rc::new(Mailbox::new(layout.clone())));
+        let (prefix, mailbox) = (layout.prefix().clone(), Rc::new(Mailbox::default()));
         // A request can start the worker of a pending partition before its turn.
         let is_disturbed =
             self.pending.borrow_mut().get_mut(&(shard.number, prefix.clone())).is_some_and(std::mem::take);
         mailbox.is_disturbed.set(is_disturbed || shard.has_unlisted_disturbance.get());
-        shard.mailboxes.borrow_mut().insert(prefix.clone(), mailbox.clone());
+        shard.mailboxes.borrow_mut().insert(prefix.clone(), (layout.clone(), mailbox.clone()));
         let store = Store::new(shard.leadership.clone(), layout);
         let (shard, cache) = (shard.clone(), self.cache.clone());
         let worker =

@@ -446,7 +446,7 @@ impl LockQueue {
 
     /// Whether any entry may conflict with this use of a key. It ignores predicates.
     pub(super) fn is_claimed(&self, key: &Bytes, mode: Mode) -> bool {
-        self.key_conflicts(key, mode).next().is_some()
+        self.by_key.conflicts_on(key, mode).chain(self.range_conflicts_with_key(key, mode)).next().is_some()
     }
 
     /// Wakes the entries that wait for a replicated lock, oldest first.
@@ -541,10 +541,6 @@ impl LockQueue {
             });
             covered.map(move |other| (claims.keys.len() + index, other))
         }))
-    }
-
-    fn key_conflicts(&self, key: &Bytes, mode: Mode) -> impl Iterator<Item = Ticket> {
-        self.by_key.conflicts_on(key, mode).chain(self.range_conflicts_with_key(key, mode))
     }
 
     fn range_conflicts_with_key(&self, key: &[u8], mode: Mode) -> impl Iterator<Item = Ticket> {

@@ -65,9 +65,8 @@ impl<T> RangeIndex<T> {
             if let Some(prefix) = key.get(..*length)
                 && let Some(group) = groups.get_mut(prefix)
             {
-                let matching = group.iter().filter(|(_, (range, _))| range.contains(key));
-                let ids: Vec<u64> = matching.map(|(id, _)| *id).collect();
-                taken.extend(ids.iter().filter_map(|id| group.remove(id)).map(|(_, value)| value));
+                let matching = group.extract_if(.., |_, (range, _)| range.contains(key));
+                taken.extend(matching.map(|(_, (_, value))| value));
                 if group.is_empty() {
                     groups.remove(prefix);
                 }
