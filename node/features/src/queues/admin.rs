@@ -461,15 +461,14 @@ impl<Q: Requests> Administrator<Q> {
     /// The stored settings, as a cursor without a request id.
     async fn read_settings(&self, queue: &str, deadline: Instant) -> Result<SettingsCursor, Failure> {
         let key = Layout::new(queue, 0).key(Area::Settings, "");
-        let get = |timeout_ms| Ok(v1::Get { key: key.clone(), timeout_ms, ..Default::default() });
-        let v1::GetReply { value, version, .. } = self.retry(deadline, get).await?;
+        let v1::GetReply { value, version, .. } = self.read_key(key, deadline).await?;
         let settings = v1::QueueSettings::decode(value).ok().filter(|settings| settings.check().is_ok());
-        Ok(SettingsCursor {
-            settings: settings.unwrap_or_default(),
-            version,
-            session: 0,
-            register_until_ms: 0,
-        })
+        Ok(SettingsCursor { settings: settings.unwrap_or_default(), version, ..Default::default() })
+    }
+
+    async fn read_key(&self, key: Bytes, deadline: Instant) -> Result<v1::GetReply, Failure> {
+        let get = |timeout_ms| Ok(v1::Get { key: key.clone(), timeout_ms, ..Default::default() });
+        self.retry(deadline, get).await
     }
 
     /// Writes settings to the fixed partitions atomically, unless they have changed since `base`, and then to the local
@@ -501,13 +500,7 @@ impl<Q: Requests> Administrator<Q> {
 
     /// Copies the current settings to the local partitions. One that is listed later copies them itself.
     async fn copy_settings(&self, queue: &str, deadline: Instant) -> Result<(), Failure> {
-        let get = async |partition, area| {
-            let key = Layout::new(queue, partition).key(area, "");
-            self.retry(deadline, |timeout_ms| {
-                Ok(v1::Get { key: key.clone(), timeout_ms, ..Default::default() })
-            })
-            .await
-        };
+        let get = |partition, area| self.read_key(Layout::new(queue, partition).key(area, ""), deadline);
         let mut keys = Vec::new();
         for (fixed, stored) in
             (0..).zip(join_all((0..PARTITIONS).map(|fixed| get(fixed, Area::Members))).await)

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use krita_proto::v1;
 use prost::Message as _;
 
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(super) struct SettingsCursor {
     /// The stored settings and their version, which is 0 if there are none.
     pub(super) settings: v1::QueueSettings,

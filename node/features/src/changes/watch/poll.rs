@@ -246,7 +246,7 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
                 Err(Interrupt::Paused(_)) if tail.is_paused_by_other_keys(&self.range, self.owner) => {}
                 Err(Interrupt::Paused(_)) if self.await_retry(&tail).await => {}
                 Err(Interrupt::Paused(shards)) => {
-                    return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
+                    return Ok(self.reply(Vec::new(), &phase).with_unavailable(&shards));
                 }
             }
         }
@@ -263,10 +263,10 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
         let Some(current) = current else { return self.resume(phase).await };
         self.wait_until = self.began;
         let mut reply = self.resume(phase).await?;
-        if let next @ Phase::Following(position) = self.codec.decode(&reply.cursor)?
+        if let next @ Phase::Following(position) = self.codec.decode(&reply.rest.cursor)?
             && position.after >= current
         {
-            reply.cursor = self.codec.clone().for_tag().encode(&next);
+            reply.rest.cursor = self.codec.clone().for_tag().encode(&next);
         }
         Ok(reply)
     }
@@ -329,7 +329,7 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
             }
         };
         let reply = self.reply(items.iter().map(shared).collect(), &Phase::Following(*position));
-        Ok(Reply { unavailable_shards: tail.unavailable(), ..reply })
+        Ok(reply.with_unavailable(&tail.unavailable()))
     }
 
     /// Returns the next keys of the initial state whose version is at most `version`.
@@ -585,14 +585,14 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
             Phase::Following(position) => position.after.max(1),
             Phase::Scanning { .. } | Phase::Completing { .. } => 0,
         };
-        Reply {
-            changes,
+        let rest = v1::WatchReply {
             cursor: self.codec.encode(next),
             resolved_version,
-            unavailable_shards: Vec::new(),
             selected: self.selection.needs_previous(),
             left_out: self.left_out.get(),
-        }
+            ..Default::default()
+        };
+        Reply { changes, rest }
     }
 }
 

@@ -15,11 +15,8 @@ const CHANGES_FIELD: u32 = 1;
 /// The fields of a `v1::WatchReply`.
 pub(super) struct Reply {
     pub(super) changes: Vec<EncodedChange>,
-    pub(super) cursor: String,
-    pub(super) resolved_version: u64,
-    pub(super) unavailable_shards: Vec<ShardNumber>,
-    pub(super) selected: bool,
-    pub(super) left_out: u64,
+    /// The other fields. Its own `changes` stay empty.
+    pub(super) rest: v1::WatchReply,
 }
 
 /// One element of `WatchReply.changes`, with its tag and length.
@@ -27,18 +24,14 @@ pub(super) struct Reply {
 pub(super) struct EncodedChange(Rc<Vec<u8>>);
 
 impl Reply {
+    pub(super) fn with_unavailable(mut self, shards: &[ShardNumber]) -> Self {
+        self.rest.unavailable_shards = shards.iter().map(|shard| shard.0).collect();
+        self
+    }
+
     /// Encodes the `v1::WatchReply`. The fields of a protobuf message can be concatenated in any order.
     pub(super) fn encode(self) -> Bytes {
-        let Self { changes, cursor, resolved_version, unavailable_shards, selected, left_out } = self;
-        let unavailable_shards = unavailable_shards.into_iter().map(|shard| shard.0).collect();
-        let rest = v1::WatchReply {
-            changes: Vec::new(),
-            cursor,
-            resolved_version,
-            unavailable_shards,
-            selected,
-            left_out,
-        };
+        let Self { changes, rest } = self;
         let changes_bytes: usize = changes.iter().map(|change| change.0.len()).sum();
         let mut encoded = BytesMut::with_capacity(changes_bytes + rest.encoded_len());
         changes.iter().for_each(|change| encoded.extend_from_slice(&change.0));
@@ -64,11 +57,14 @@ mod tests {
         let changes = ["a", "b"].map(|key| v1::Change { key: key.into(), version: 7, ..Default::default() });
         let reply = Reply {
             changes: changes.iter().map(EncodedChange::new).collect(),
-            cursor: "c".to_owned(),
-            resolved_version: 9,
-            unavailable_shards: vec![ShardNumber(3)],
-            selected: true,
-            left_out: 2,
+            rest: v1::WatchReply {
+                changes: Vec::new(),
+                cursor: "c".to_owned(),
+                resolved_version: 9,
+                unavailable_shards: Vec::new(),
+                selected: true,
+                left_out: 2,
+            },
         };
         let expected = v1::WatchReply {
             changes: changes.to_vec(),
@@ -78,6 +74,7 @@ mod tests {
             selected: true,
             left_out: 2,
         };
+        let reply = reply.with_unavailable(&[ShardNumber(3)]);
         assert_eq!(v1::WatchReply::decode(reply.encode()).unwrap(), expected);
     }
 }
