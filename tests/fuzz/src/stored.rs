@@ -324,7 +324,9 @@ impl Node {
             r#"{{"prefix": "d/{{t}}", "where": {filter}, "order_by": "{order}", "reverse": {reverse},
                 "select": ["a", "b.c", "tags"], "check_types": true}}"#
         );
-        self.succeed("POST", "/v1/query", ordered.as_bytes());
+        let Response { status, body } = self.call("POST", "/v1/query", ordered.as_bytes());
+        let body = String::from_utf8_lossy(&body);
+        assert!(status == 200 || body.contains("differs from another only after"), "{body}");
     }
 
     /// Uses the value as a counter and as a cell of a spread counter, and the number as a delta and as a TTL.

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use krita_json::{IndexFields, Path, TermKind};
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_failure::Failure;
@@ -58,6 +59,8 @@ pub(super) struct Coordinator<H> {
 struct Page<'a, H> {
     coordinator: &'a Coordinator<H>,
     request: &'a ClientQuery,
+    /// The page covers at most the positions after the first of these, up to the second.
+    bounds: (Position, Position),
     call: Call<'a>,
     rules: Rules<'a>,
     /// The proofs of the shards' answers since the merge began. Set if the rules have marks.
@@ -163,6 +166,7 @@ impl<H: Host> Coordinator<H> {
             let page = Page {
                 coordinator: self,
                 request,
+                bounds: (request.start.clone(), Position::End),
                 call,
                 rules,
                 attempt: None,
@@ -196,7 +200,7 @@ impl<H: Host> Coordinator<H> {
 impl<H: Host> Page<'_, H> {
     /// Reads the page, and adds its cursor and its explanation.
     async fn read(mut self, plan: &Plan<'_>) -> Result<v1::QueryReply, NoPage> {
-        let (mut reply, position) = self.run().await?;
+        let (mut reply, position, ties_end) = self.run().await?;
         reply.cursor = self.request.encode_cursor(&position, plan.terms);
         reply.proofs = self.proofs.take().unwrap_or_default();
         reply.stale |= !self.fallen_back.is_empty();
@@ -204,11 +208,38 @@ impl<H: Host> Page<'_, H> {
         self.reports.explain(self.request, plan, self.used_index.values().any(|used| *used), &mut reply);
         let Coordinator { runtime, metrics, .. } = self.coordinator;
         metrics.costs.queried(runtime.now(), &self.request.query, &reply);
+        if let (Some(field), Some(until)) = (&self.request.query.order_by, ties_end) {
+            Box::pin(self.check_ties(field, plan.terms, until)).await?;
+        }
         Ok(reply)
     }
 
-    /// Returns the page without its cursor, and the position of that cursor.
-    async fn run(&mut self) -> Result<(v1::QueryReply, Position), NoPage> {
+    /// Fails if two matches up to `until` have one term but different values, since their keys have then decided their
+    /// order. It reads them again: the page may lack the field, and the other match may be beyond the page's limit.
+    async fn check_ties(self, field: &Path, terms: TermKind, until: Position) -> Result<(), NoPage> {
+        let request = &self.request.of_field(field);
+        let mut page = Page { request, bounds: (self.bounds.0, until), rules: Rules::default(), ..self };
+        let fields = IndexFields::new(terms, vec![field.clone()]).expect("the query has a valid order");
+        let mut previous = (None, Vec::new());
+        while page.bounds.0 < page.bounds.1 {
+            let (reply, position, _) = page.run().await?;
+            page.bounds.0 = position;
+            for item in reply.items {
+                let current = (terms.term_of(&item.value, field), fields.identities(&item.value));
+                if current.0 == previous.0 && current.1 != previous.1 {
+                    let key = String::from_utf8_lossy(&item.key);
+                    let reason = "differs from another only after 318 bytes or 628 digits; shorten it";
+                    let message = format!("cannot order by {field}: its value in the key {key:?} {reason}");
+                    return Err(Failure::invalid(message).into());
+                }
+                previous = current;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the page without its cursor, the position of that cursor, and [`Merge::end_of_truncated_ties`].
+    async fn run(&mut self) -> Result<(v1::QueryReply, Position, Option<Position>), NoPage> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
         let memory = memory.for_owner(self.request.tenant.owner());
         let (mut merge, mut groups) = (self.new_merge(), PageGroups::new(&self.request.query));
@@ -272,8 +303,9 @@ impl<H: Host> Page<'_, H> {
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
         let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
+        let ties_end = merge.end_of_truncated_ties();
         let (mut page, position) = merge.finish();
-        if position != Position::End && !self.request.is_satisfied_by(&page) {
+        if position != self.bounds.1 && !self.request.is_satisfied_by(&page) {
             refuse_paging(self.request, &position, self.reports.range_keys())?;
             if self.rules.only_last {
                 return Err(NoPage::Long);
@@ -289,7 +321,7 @@ impl<H: Host> Page<'_, H> {
         );
         page.aggregates = groups.to_partial();
         let position = check::attach(self.request, &mut page, position, last_item)?;
-        Ok((page, position))
+        Ok((page, position, ties_end))
     }
 
     fn observe(&mut self, proofs: &[v1::ReadProof]) {
@@ -313,10 +345,11 @@ impl<H: Host> Page<'_, H> {
         self.attempt =
             self.rules.marks.map(|marks| marks.borrow().begin(self.parts.iter().map(|it| it.shard)));
         self.proofs = self.request.prove.then(Vec::new);
-        let ClientQuery { query, start, .. } = self.request;
+        let (query, (start, until)) = (&self.request.query, self.bounds.clone());
         let items_max = self.request.page_items(self.parts.len());
         let shard_counts = self.sources.iter().map(|source| source.parts.len());
-        Merge::new(query.direction, query.output, items_max, start.clone(), Level::Nodes, shard_counts)
+        Merge::new(query.direction, query.output, items_max, start, Level::Nodes, shard_counts)
+            .within(until, usize::MAX)
             .for_query(query)
     }
 

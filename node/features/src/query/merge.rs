@@ -18,9 +18,11 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use krita_engine::Direction;
+use krita_json::{TERM_BYTES_MAX, Term};
 use krita_node_failure::Failure;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::Query;
+use krita_proto::keys::prefix_end;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use prost::Message as _;
@@ -359,6 +361,17 @@ impl Merge {
     pub(super) fn last_item(&self) -> Option<Position> {
         let term = self.terms.last().map_or(&[][..], |term| &term[..]);
         Some(Position::after(self.direction, [term, &self.page.items.last()?.key[..]].concat().into()))
+    }
+
+    /// In an ordered query, the end of the last truncated term that several matches may share: it repeats in the page,
+    /// or the page ends inside it. The term at which the page starts does not count, since an earlier page ended there.
+    pub(super) fn end_of_truncated_ties(&self) -> Option<Position> {
+        let end = self.position.to_wire();
+        let repeated = self.terms.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| &pair[0][..]);
+        let mut terms = repeated.chain(Term::split(&end).map(|(term, _)| term));
+        let term = terms.rfind(|term| term.len() == TERM_BYTES_MAX && self.output != QueryOutput::Count)?;
+        let last = if self.direction == Direction::Forward { prefix_end(term) } else { term.to_vec().into() };
+        (!self.start.to_wire().starts_with(term)).then(|| Position::after(self.direction, last))
     }
 
     /// The keys that the sources have examined so far.

@@ -205,6 +205,16 @@ impl ClientQuery {
         request
     }
 
+    /// The same matches, each with only this field, in large pages that no transaction checks.
+    #[must_use]
+    pub fn of_field(&self, field: &Path) -> Self {
+        let (select, output) = (vec![field.to_wire()], QueryOutput::Values);
+        let projection = Projection::from_wire(&select).ok();
+        let query = Arc::new(Query { projection, output, ..Query::clone(&self.query) });
+        let for_shards = v1::Query { select, output: output.into(), ..self.for_shards.clone() };
+        Self { query, for_shards, for_check: None, items_max: SCAN_ITEMS_DEFAULT, ..self.clone() }
+    }
+
     fn set_snapshot(&mut self, snapshot: v1::MomentReply) {
         self.for_shards.snapshot = Some(v1::MomentReply { scan_id: snapshot.scan_id, ..Default::default() });
         self.snapshot = Some(snapshot);

@@ -4,7 +4,7 @@
 //! evaluates the query on their buffered values.
 
 use bytes::Bytes;
-use krita_json::{Aggregation, Aggregator, Filter, Groups, Projection, Term, order_term};
+use krita_json::{Aggregation, Aggregator, Filter, Groups, IndexFields, Projection, TermKind};
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
 use krita_proto::v1;
@@ -179,12 +179,14 @@ impl QueryRead {
             return items;
         }
         items.append(&mut own);
-        let term = |value: &Bytes| -> Option<Term> { order_term(value, query.order_by.as_ref()?) };
+        let term = |value: &Bytes| TermKind::Instant.term_of(value, query.order_by.as_ref()?);
         let is_reverse = query.direction == Direction::Reverse;
-        // Values without a term come last in either direction.
+        let fields = IndexFields::new(TermKind::Instant, Vec::from_iter(query.order_by.clone())).ok();
+        // Values without a term come last in either direction. An identity orders long strings that share a term.
         items.sort_by_cached_key(|(key, record)| {
             let term = term(&record.value);
-            (term.is_none() != is_reverse, term, key.clone())
+            let identity = fields.as_ref().map(|fields| fields.identities(&record.value));
+            (term.is_none() != is_reverse, term, identity, key.clone())
         });
         if is_reverse {
             items.reverse();

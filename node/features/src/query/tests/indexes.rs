@@ -103,6 +103,14 @@ fn random_queries_agree_with_a_model_with_and_without_the_index() {
             };
             fixture.network.latency.set(SECOND * random.below(2) as u32);
             fixture.network.faults.replace((0..8).map(|_| random.chance(0.2)).collect());
+            let is_matched = |end| {
+                let filter = Filter::parse(&format!(r#"a = "{}{end}""#, "x".repeat(400))).unwrap();
+                expected.iter().any(|(.., value)| filter.matches(value))
+            };
+            if is_ordered && is_matched('a') && is_matched('b') {
+                assert!(first_failure(&fixture, query).await.message.contains("cannot order"), "case {case}");
+                continue;
+            }
             let items = fixture.results(query.clone()).await.items;
             let found = items.iter().map(|item| (&item.key[..], &item.value[..]));
             let is_equal = found.eq(expected.iter().map(|(_, key, value)| (key.as_bytes(), *value)));
@@ -114,6 +122,46 @@ fn random_queries_agree_with_a_model_with_and_without_the_index() {
             );
         }
     });
+}
+
+/// Follows the cursors of a query that must fail.
+async fn first_failure(fixture: &Fixture, mut query: v1::Query) -> Failure {
+    loop {
+        query.cursor = match fixture.page(&query).await {
+            Ok(page) => page.cursor,
+            Err(failure) => return failure,
+        };
+        assert!(!query.cursor.is_empty(), "the query has succeeded");
+    }
+}
+
+#[test]
+fn order_that_a_truncated_term_cannot_decide_is_refused() {
+    for (start, end) in [("\"", "\""), ("-0.", "")] {
+        run(async move |fixture| {
+            fixture.create_index("d/", "a").await;
+            let value = |first, last| format!(r#"{{"a": {start}{first}{}{last}{end}}}"#, "5".repeat(700));
+            fixture.write(1, [put("d/1", value(2, 1)), put("d/2", value(1, 1))]).await;
+            fixture.write(2, [put("d/3", value(2, 1)), put("d/4", value(2, 1))]).await;
+            let query = |items_max, reverse| {
+                ordered("a", v1::Query { items_max, reverse, output: QueryOutput::Keys.into(), ..all() })
+            };
+            let is_negative = start == "-0.";
+            for items_max in [0, 1] {
+                let expected = if is_negative { "1 3 4 2" } else { "2 1 3 4" };
+                assert_eq!(fixture.keys(query(items_max, false)).await, expected);
+            }
+
+            fixture.write(2, [put("d/5", value(2, 2))]).await;
+            for (items_max, reverse) in [(0, false), (0, true), (1, false), (1, true)] {
+                let failure = first_failure(&fixture, query(items_max, reverse)).await;
+                assert!(failure.message.contains(if reverse { "d/4" } else { "d/5" }), "{failure:?}");
+            }
+            // A limit of one fails only if that match is among the ties.
+            assert_eq!(code(fixture.page(&query(1, !is_negative)).await), Some(ErrorCode::InvalidArgument));
+            assert_eq!(keys_of(&fixture.page(&query(1, is_negative)).await.unwrap().items), ["d/2"]);
+        });
+    }
 }
 
 #[test]

@@ -48,6 +48,17 @@ fn write_orders(driver: &mut Driver) {
 }
 
 #[test]
+fn own_write_of_a_long_string_is_ordered_by_all_of_it() {
+    let value = |last| format!(r#"{{"n":"{}{last}"}}"#, "x".repeat(400));
+    let mut driver = Driver::new();
+    driver.attempt().put(bytes("o1"), value('b').into(), Condition::None);
+    let query = Query::prefix("o").order_by(Path::parse("n").unwrap());
+    let stored = page(&[("o2", value('a').as_str())], "");
+    let items = complete(&mut driver, query, &QueryKind::Items, vec![stored]).into_items();
+    assert_eq!(items.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["o2", "o1"]);
+}
+
+#[test]
 fn own_writes_are_filtered_ordered_and_projected_with_the_stored_matches() {
     let mut driver = Driver::new();
     write_orders(&mut driver);
