@@ -5,6 +5,7 @@
 use krita_node_failure::Failure;
 use krita_node_metadata::{MetaState, Rights, Setting};
 use krita_proto::admin::SettingRow;
+use krita_proto::cells::Cells;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1::ClusterMode;
 use krita_proto::v1::cluster_change::Change;
@@ -24,7 +25,7 @@ pub enum Guard {
     All,
 }
 
-/// Refuses a plain write to a queue's key, and an access to incomplete data.
+/// Refuses a plain write to a queue's key, a write that corrupts a spread counter, and an access to incomplete data.
 pub(super) fn check_keys(state: Option<&MetaState>, message: &Message) -> Result<(), Failure> {
     let is_restoring = state.is_some_and(|it| it.restore.lacks_keys());
     let is_loading = state.is_some_and(|it| it.standby.mode() == ClusterMode::Loading);
@@ -37,6 +38,11 @@ pub(super) fn check_keys(state: Option<&MetaState>, message: &Message) -> Result
             && let Some(QueueKey { queue, .. }) = QueueKey::parse(access.key)
         {
             let reason = format!("cannot write a key of the queue {queue:?}: use the queue's own operations");
+            return Err(Failure { operation: index, ..Failure::invalid(reason) });
+        }
+        // A spread add names its counter here, not a cell. An import is guarded too, and puts and deletes cells.
+        if matches!(access.kind, Add | Patch | Acquire) && Cells::of_cell(access.key).is_some() {
+            let reason = "cannot add to, patch or lock one cell of a spread counter: use a spread add";
             return Err(Failure { operation: index, ..Failure::invalid(reason) });
         }
     }
@@ -91,6 +97,24 @@ mod tests {
         let patch = Operation::Patch(v1::OperationPatch { key: job, ..Default::default() });
         let operations = vec![v1::Operation { operation: Some(patch) }];
         assert_eq!(refusal(None, v1::Transact { operations, ..Default::default() }), invalid);
+    }
+
+    #[test]
+    fn cell_of_a_counter_takes_no_plain_add_or_lock() {
+        let invalid = Some(ErrorCode::InvalidArgument);
+        for (key, expected) in
+            [("fees{~", invalid), ("fees{~7}", invalid), ("fees", None), ("mail/{~7}", None)]
+        {
+            let add = Operation::Add(v1::OperationAdd { key: key.into(), ..Default::default() });
+            let operations = vec![v1::Operation { operation: Some(add) }];
+            assert_eq!(refusal(None, v1::Batch { operations, ..Default::default() }), expected);
+            assert_eq!(refusal(None, v1::Acquire { key: key.into(), ..Default::default() }), expected);
+            let total = v1::CounterTotal { key: "tips".into(), move_to: Some(key.into()) };
+            assert_eq!(refusal(None, v1::Transact { total: Some(total), ..Default::default() }), expected);
+            assert_eq!(refusal(None, v1::Put { key: key.into(), ..Default::default() }), None);
+        }
+        let spread_adds = vec![v1::OperationAddSpread { key: "fees".into(), ..Default::default() }];
+        assert_eq!(refusal(None, v1::Transact { spread_adds, ..Default::default() }), None);
     }
 
     #[test]
