@@ -189,7 +189,13 @@ fn dry_runs_change_nothing(world: &World) {
     let batch = b"{\"op\":\"put\",\"key\":\"never\",\"value\":\"x\"}\n";
     world.client_with_input(&["batch", "--dry-run"], batch).expect(OK);
     let line = b"{\"key\":\"never\",\"value\":\"x\"}\n";
-    world.client_with_input(&["import", "-", "--dry-run"], line).expect(OK);
+    let piped = world.client_with_input(&["import", "-", "--dry-run"], line).expect(OK);
+    assert!(piped.stderr.contains("existing keys were not checked"), "{}", piped.stderr);
+    let file = world.file("dry.csv");
+    fs::write(&file, "key,value\nnever,x\nfruit-1,x\n").expect("it is writable");
+    let refused = world.client(&["import", &file, "--dry-run"]).expect(FAILED);
+    assert!(refused.stderr.contains("\"fruit-1\" exists"), "{}", refused.stderr);
+    world.client(&["import", &file, "--dry-run", "--overwrite"]).expect(OK);
     world.ctl(&["scrub", "--all", "--dry-run"]).expect(OK);
     world.client(&["get", "never"]).expect(ABSENT);
     assert_eq!(world.client(&["get", "fruit-1"]).expect(OK).text(), "value 1");

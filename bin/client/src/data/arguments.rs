@@ -245,7 +245,7 @@ Examples:
     Import {
         /// The input file, or `-` for stdin.
         file: PathBuf,
-        /// Validate the input and count its keys; change nothing.
+        /// Validate the input, count its keys, and compare a file with the existing keys; change nothing.
         #[arg(long)]
         dry_run: bool,
         /// Replace the keys that exist with another value, instead of rejecting the input.

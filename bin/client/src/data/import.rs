@@ -49,29 +49,33 @@ use crate::progress::Progress;
 /// The most input from stdin that `--infer-types` keeps in memory.
 const INFERRED_STDIN_BYTES_MAX: u64 = 256 << 20;
 
-/// Validates a file and counts its keys, for `--dry-run`.
-pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result {
+/// Validates the input and counts its keys, for a dry run that cannot compare it with a cluster.
+fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result {
     let found = if file == Path::new("-") {
         check_and_warn(open_stdin(columns)?, None)?
     } else {
         let (bytes, name) = (length(file)?, file.display().to_string());
         let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
-        let progress = Progress::of_bytes("checking", bytes);
         let source = ImportReader::open(BufReader::new(open(file)?), &columns, &name)?;
-        check_and_warn(source, Some(progress))?
+        check_and_warn(source, Some(Progress::of_bytes("checking", bytes)))?
     };
+    note::say(format_args!("note: existing keys were not checked: that needs a file and a cluster"));
     report(print, file, &found, true)
 }
 
-/// Imports a file, or stdin.
+/// Imports a file, or stdin. A dry run stops before the first write, and leaves the state file alone.
 pub(super) fn run(
     file: &Path,
     columns: &Columns,
     again: AgainArguments,
     overwrite: bool,
+    dry_run: bool,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
+    if dry_run && (file == Path::new("-") || target.options().is_err()) {
+        return check(file, columns, print);
+    }
     if file == Path::new("-") {
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
@@ -101,7 +105,7 @@ pub(super) fn run(
         ..State::default()
     };
     let client = target.client()?;
-    let begun = begun(&state_file, again)?;
+    let begun = if dry_run && again.restart { None } else { begun(&state_file, again)? };
     // Release 0.2.0 converted nothing, and the rest of its import must get keys of the same form.
     if let Some(begun) = begun.as_ref().filter(|_| columns.extended_json == ExtendedJson::Auto) {
         new.columns.extended_json = begun.columns.extended_json;
@@ -127,6 +131,9 @@ pub(super) fn run(
     if !overwrite && (!again.resume || columns.last_wins) {
         let resumed_at = again.resume.then_some(state.offset);
         import.own = overwrites::check_file(client, source()?, columns.last_wins, resumed_at, state.keys)?;
+    }
+    if dry_run {
+        return report(print, file, &found, true);
     }
     import.put_file(&mut rest, state, &state_file, &name)?;
     if import.keys != found.pairs {

@@ -105,9 +105,8 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
                 false => export::run(file, prefix, *again, consistency, target, print),
             }
         }
-        Command::Import { file, columns, dry_run: true, .. } => import::check(file, columns, print),
-        Command::Import { file, columns, again, overwrite, dry_run: false } => {
-            import::run(file, columns, *again, *overwrite, target, print)
+        Command::Import { file, columns, again, overwrite, dry_run } => {
+            import::run(file, columns, *again, *overwrite, *dry_run, target, print)
         }
         Command::HealthCheck { all } => health::check(target, *all, print),
         Command::Shell
