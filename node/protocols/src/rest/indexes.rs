@@ -9,7 +9,7 @@ use super::dry_run::{self, Action, DRY_RUN};
 use super::error::RestError;
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
 use super::routes::{Content, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
-use super::{Call, RequestBody, RestResult, response};
+use super::{Call, RequestBody, RestResult, conditions, response};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/indexes", operations: &[LIST, CREATE] },
@@ -77,7 +77,7 @@ pub(super) async fn show(call: &Call<'_>) -> RestResult {
 /// `POST /v1/indexes`.
 pub(super) async fn create(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
-    let is_async = call.headers.get("prefer").is_some_and(|it| it == "respond-async");
+    let is_async = conditions::prefers(call.headers, "respond-async");
     let waits = index.unique && !is_async && !call.query.switch(DRY_RUN.name)?;
     let (name, timeout_ms) = (index.name.clone(), call.query.timeout_ms()?);
     let response = dry_run::execute(call, Action::CreateIndex(index)).await?;
