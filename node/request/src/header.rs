@@ -51,6 +51,8 @@ pub struct Header {
     pub limit: Option<Duration>,
     /// The fingerprints of an idempotency key, and who binds it. Only nodes set it.
     pub identity: Option<Box<Fingerprints>>,
+    /// The message as the client sent it, if the gateway has changed it. An idempotency key has the digest of this one.
+    pub original: Option<Box<Message>>,
     /// A client's floor, which is not validated yet, or a node's own.
     pub version_floor: Option<u64>,
     pub trace: Option<Box<TraceContext>>,
@@ -84,6 +86,7 @@ impl Header {
             tenant,
             limit: None,
             identity: None,
+            original: None,
             version_floor: None,
             trace: None,
             forwarded: false,

@@ -33,7 +33,7 @@ use crate::deadline::Deadline;
 use crate::monitoring::probes::Probes;
 use crate::version_floors::Floors;
 use crate::watch_memory::WatchMemory;
-use crate::{attempts, idempotency};
+use crate::{attempts, idempotency, patches};
 
 pub struct Gateway {
     chain: Rc<Chain>,
@@ -126,6 +126,7 @@ impl Gateway {
     ) -> Result<Bytes, Failure> {
         let (kind, mut request) = (message.kind(), Request::new(caller.clone(), message));
         request.header.limit = limit;
+        patches::require_keys(&mut request);
         let reply = self.chain.execute(&*self.backend, request, scope).await?;
         // The part that ends last gives the hint. It has most likely been forwarded.
         if let Some(slot) = caller.leader_slot() {

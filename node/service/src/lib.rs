@@ -25,6 +25,7 @@ pub mod monitoring;
 #[cfg(test)]
 mod moves_tests;
 mod observed_sink;
+pub mod patches;
 mod query_loop;
 pub mod queues;
 pub mod range_request;

@@ -124,8 +124,7 @@ async fn write<M: prost::Message + Default>(
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
 ) -> GrpcResult {
     let (caller, request) = call.receive(body).await?;
-    let (mut operation, request_id, timeout_ms) = into_parts(request);
-    operation.require_patched_key();
+    let (operation, request_id, timeout_ms) = into_parts(request);
     let reply =
         batches::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
     Ok(unary(frame(&reply)))
@@ -140,9 +139,7 @@ pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> GrpcResult {
 
 /// Executes a batch of operations on any keys.
 pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> GrpcResult {
-    let (caller, mut request) = call.receive::<v1::KeyBatch>(body).await?;
-    let all = request.operations.iter_mut().chain(request.once.iter_mut().flat_map(|it| &mut it.writes));
-    all.filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
+    let (caller, request) = call.receive::<v1::KeyBatch>(body).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     call.gateway.chain().begin_batch(&caller);
     let reads_outcomes = request.lock.is_some() || call.headers.contains_key(crate::headers::DEADLINE_HEADER);

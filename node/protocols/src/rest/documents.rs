@@ -3,6 +3,7 @@
 
 use krita_json::Increments;
 use krita_net::http::StatusCode;
+use krita_node_service::patches;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
 use serde_json::Value;
@@ -133,5 +134,5 @@ pub(super) async fn patch(call: &Call<'_>, body: &mut RequestBody) -> RestResult
         increments: increments.unwrap_or_default().to_wire(),
         patch: kv::collect(body, PATCH_BYTES_MAX).await?,
     };
-    Ok(kv::written(kv::execute_operation(call, patch.into_operation(), request_id).await?.version))
+    Ok(kv::written(kv::execute_operation(call, patches::operation_of(patch), request_id).await?.version))
 }

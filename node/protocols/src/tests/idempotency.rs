@@ -338,6 +338,42 @@ fn every_kind_of_write_has_the_digest_that_the_last_release_stored() {
 }
 
 #[test]
+fn digest_of_a_patch_omits_the_condition_that_the_node_adds() {
+    let not_in = v1::condition::Condition::IfVersionNotIn(v1::VersionList { versions: vec![0] });
+    let exists = Some(v1::Condition { condition: Some(not_in) });
+    let plain =
+        |condition| Kind::Patch(v1::OperationPatch { key: "d".into(), patch: "{}".into(), condition });
+    let extended = |if_exists, condition| {
+        let (key, patch, ttl_ms) = ("d".into(), "{}".into(), Some(9_000));
+        let patch =
+            v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, ..Default::default() };
+        Kind::PatchExtended(patch)
+    };
+    // Each row has the operation that a 0.4.0 node hashes, and the one that this node sends.
+    let cases = [
+        ("", plain(None), plain(exists.clone())),
+        ("?if_exists=true", plain(exists.clone()), plain(exists.clone())),
+        ("?ttl=9s", extended(false, None), extended(false, exists.clone())),
+        ("?ttl=9s&if_exists=true", extended(true, None), extended(false, exists)),
+    ];
+    run("", async move |server| {
+        server.load_newest_metadata();
+        for (number, (query, hashed, sent)) in cases.into_iter().enumerate() {
+            server.backend.respond(&Failure::invalid("enough").to_wire());
+            let key = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k{number}\r\n");
+            let headers = format!("{key}content-type: application/json\r\ncontent-length: 2\r\n");
+            server.http_with_body(&format!("PATCH /v1/json/d{query}"), &headers, "{}").await;
+            let batch = server.backend.messages::<v1::Batch>().remove(number);
+            assert_eq!(batch.operations[0].operation, Some(sent), "{query}");
+            let operations = vec![v1::Operation { operation: Some(hashed) }];
+            let stored = v1::Batch { shard: batch.shard, operations, ..Default::default() };
+            let digest = server.backend.fingerprints()[number].map(|fingerprint| fingerprint.digest);
+            assert_eq!(digest, Some(digest_of(FrameKind::Batch, &stored)), "{query}");
+        }
+    });
+}
+
+#[test]
 fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
     let digests = |key: &'static str| {
         let message = v1::Put { key: key.into(), ..Default::default() }.into();

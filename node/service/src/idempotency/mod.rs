@@ -78,7 +78,8 @@ fn attach_fingerprint(
     let (fingerprint, binding, binding_timeout_ms) = match idempotency {
         Idempotency::Bound(fingerprint) => (fingerprint, Claimed, None),
         Idempotency::Key(id, token, scope, retain_ms) => {
-            let Some(summary) = summarize(message, restored_slices(meta, &header.caller))? else {
+            let original = header.original.as_deref().unwrap_or(&*message);
+            let Some(summary) = summarize(original, restored_slices(meta, &header.caller))? else {
                 return Ok(None);
             };
             let fingerprint = fingerprint_for(meta, id, token, retain_ms, &summary)?;
@@ -132,10 +133,8 @@ pub(super) fn identify_batch(
 /// shows that, and the digest of the binding does not. Digests are stored, so the derivation must never change.
 pub(super) fn for_separable_parts(caller: &Caller) -> Caller {
     let Some(Idempotency::Bound(fingerprint)) = caller.idempotency() else { return caller.clone() };
-    caller.with_idempotency(Idempotency::Bound(Fingerprint {
-        digest: fingerprint.digest ^ 1,
-        ..*fingerprint
-    }))
+    caller
+        .with_idempotency(Idempotency::Bound(Fingerprint { digest: fingerprint.digest ^ 1, ..*fingerprint }))
 }
 
 /// Returns the caller for one write of a bound batch whose writes are applied separately.

@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use krita_json::RawJson;
 use krita_node_service::batches::anchors::Anchor;
+use krita_node_service::patches;
 use krita_proto::queue::JobEdit;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
@@ -241,7 +242,7 @@ impl OperationBody {
             Self::Cancel(job) => job.into_wire(JobEdit::Cancel)?,
             Self::Reschedule(reschedule) => reschedule.into_wire()?,
             Self::CheckJob(job) => job.into_wire(JobEdit::Check)?,
-            Self::Patch(patch) => patch.into_wire()?.into_operation(),
+            Self::Patch(patch) => patches::operation_of(patch.into_wire()?),
         };
         Ok(v1::Operation { operation: Some(operation) })
     }
@@ -542,8 +543,8 @@ mod tests {
     fn patch_numbers_stay_exact_in_nested_and_flat_json_form() {
         let patch = v1::OperationPatch { key: "a".into(), patch: r#"{"n": 0.10}"#.into(), condition: None };
         let expected = v1::Operation { operation: Some(Kind::Patch(patch)) };
-        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}, "create": true}},
-                       {"json": {"n": 0.10}, "op": "patch", "key": "a", "create": true}]}"#;
+        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}}},
+                       {"json": {"n": 0.10}, "op": "patch", "key": "a"}]}"#;
         assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
     }
 
