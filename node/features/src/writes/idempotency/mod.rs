@@ -162,9 +162,10 @@ impl IdempotencyRecords {
         let operation =
             if write.request_id.separable { FailedOperation::Index(0) } else { FailedOperation::Divided };
         let step = Step::Refuse { operation, current_version: 0 };
-        self.commit(shard, write.request(self.replicas.placement(shard)), step, deadline)
-            .await
-            .map_err(not_recorded)
+        // The step has no keys, so only its scope tells the shard which slice stores the session.
+        let placement = self.replicas.placement(shard);
+        let request = write.request(placement).within(HashRange::at(write.anchor(placement)));
+        self.commit(shard, request, step, deadline).await.map_err(not_recorded)
     }
 
     /// Updates the metrics and each token's disk usage. Returns the highest fraction of a limit that any token has
