@@ -3,6 +3,7 @@
 Usage: grpc_client.py GENERATED_FOLDER CA_FILE TOKEN CLUSTER_NAME ADDRESS...
 """
 
+import contextlib
 import secrets
 import ssl
 import sys
@@ -621,8 +622,10 @@ def test_streams_end_at_their_deadline():
     request = service_pb2.KeyScan(prefix=b"grpc/scan/", page_items=1)
     pages, _, timeout = open_stream(lambda timeout: STUB.Scan(request, metadata=AUTHORIZED, timeout=timeout))
     time.sleep(timeout + 0.2)
-    code, _, _ = refused(lambda: list(pages))
-    assert code == grpc.StatusCode.DEADLINE_EXCEEDED, code
+    # The library's own deadline races with the node's status, so only the code is certain, and not the details.
+    with contextlib.suppress(grpc.RpcError):
+        list(pages)
+    assert pages.code() == grpc.StatusCode.DEADLINE_EXCEEDED, pages.code()
     assert not STUB.Get(data_pb2.Get(key=b"grpc/x"), metadata=AUTHORIZED, timeout=30).found
 
 

@@ -63,6 +63,8 @@ fn request_is_relayed_to_its_core_also_after_a_power_cut() {
     // The readers of the watches end first, so that they do not reopen the link.
     cluster.run_for(Duration::from_secs(40));
     cluster.query(0, SPARE_CORE);
+    // A probe follows the query. After the restart, it would cause a reset, and the link would reconnect.
+    cluster.run_for(Duration::from_secs(1));
     cluster.cut_power(1);
     cluster.boot(1);
     cluster.run_for(Duration::from_secs(10));
