@@ -111,7 +111,9 @@ async fn batch_in_divided_slice(server: &TestServer, request_id: Option<v1::Requ
     let keys = (0..).map(|number: u32| Bytes::from(format!("shop/{number}")));
     let keys: Vec<Bytes> = keys.filter(|key| slice.contains(ring_position(key))).take(2).collect();
     let ring = split_at(ring_position(&keys[0]).max(ring_position(&keys[1])));
-    (0..2).for_each(|_| server.backend.respond(&written(1)));
+    // With a request ID, the puts stay in one request.
+    let parts = if request_id.is_some() { 1 } else { 2 };
+    (0..parts).for_each(|_| server.backend.respond(&written(2 / parts)));
     let request =
         v1::KeyBatch { operations: keys.into_iter().map(put).collect(), request_id, ..Default::default() };
     let (gateway, caller) = (server.gateway(), server.admin());

@@ -1,8 +1,9 @@
 //! REST callers that retry with idempotency keys under faults, with or without splits and merges.
 //!
 //! A caller sends each request to random nodes until it has a final response, often twice at once, and repeats old
-//! requests. All final responses to one key must be equal, and in the end every counter must have counted each
-//! successful request exactly once. Of two different requests that race for one key, exactly one must be rejected.
+//! requests. All final responses to one key must be equal except for their shard numbers, and in the end every counter
+//! must have counted each successful request exactly once. Of two different requests that race for one key, exactly one
+//! must be rejected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -270,7 +271,7 @@ impl Ledger {
             let patience = Duration::from_millis(client.pick(&[3, 20, 3_000, 3_000]));
             let attempt = exchange(client, client.pick(&self.addresses), request);
             match timeout(&client.worker.lane.runtime, patience, attempt).await.ok().flatten() {
-                Some((200, body)) => return Response::Success(body),
+                Some((200, body)) => return Response::Success(without_shards(&body)),
                 Some((409, _)) if request.target.contains("/leases/") => {}
                 Some((424 | 429 | 500.., _)) | None => {}
                 Some((status, _)) => return Response::Error(status),
@@ -303,6 +304,14 @@ async fn exchange(client: &Client, address: String, request: &Request) -> Option
     let Request { key, target, content_type, body, .. } = request;
     let head = format!("{target} HTTP/1.1\r\nidempotency-key: {key}\r\ncontent-type: {content_type}");
     send_http(&client.worker.lane.runtime, &address, &head, body).await
+}
+
+/// Removes the shard number from each result of a batch. It names the key's shard when the attempt began, so a split or
+/// a merge changes it between two attempts.
+pub(crate) fn without_shards(body: &str) -> String {
+    const FIELD: &str = r#"{"shard":"#;
+    let pieces = body.split(FIELD).map(|piece| piece.trim_start_matches(|it: char| it.is_ascii_digit()));
+    pieces.collect::<Vec<_>>().join(FIELD)
 }
 
 /// Returns the status and the body; `None` if the connection failed. `head` has the request line and some headers.

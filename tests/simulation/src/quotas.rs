@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::{join, join4};
 use krita_proto::admin::is_active;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
@@ -17,7 +18,7 @@ use crate::adds::{operations, transaction};
 use crate::cluster::Cluster;
 use crate::plan::Plan;
 use crate::sharding::scripts::{
-    call, change, divide_second_slice, id_header, json_operation, key_in, new_id, post_batch, run,
+    call, change, divide_second_slice, id_header, json_operation, key_in, new_id, post_batch, run, run_capped,
 };
 use crate::single_node::NodeClient;
 
@@ -204,9 +205,10 @@ pub fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
     }
 }
 
-/// A REST batch is divided between two shards, and a quota rejects only its second part. Neither part is applied.
+/// A REST batch is divided between two shards, and a quota rejects only its second part. While the writes of a batch
+/// fail together, neither part is applied.
 pub fn divided_batch_is_rejected_as_a_whole() {
-    run(async |node| {
+    run_capped(Some(Feature::SeparateFailures.version() - 1), async |node| {
         divide_second_slice(node).await;
         let batch = [json_operation("delete", 3, ""), json_operation("put", 4, r#","value":"1""#)].join(",");
         let (applied, rejected) = (id_header(node, 1).await, id_header(node, 2).await);
@@ -219,6 +221,34 @@ pub fn divided_batch_is_rejected_as_a_whole() {
         assert_eq!(body.matches("QUOTA_EXCEEDED").count(), 2, "{body}");
         assert!(body.contains("a retry needs a new request ID"), "{body}");
         assert_ne!(version_of(node, key_in(3)).await, 0);
+    });
+}
+
+/// Once the writes of a divided batch are sent alone, a quota rejects only its own. A retry applies only that one.
+pub fn divided_batch_loses_only_its_rejected_write() {
+    run(async |node| {
+        divide_second_slice(node).await;
+        let batch = [json_operation("delete", 3, ""), json_operation("put", 4, r#","value":"1""#)].join(",");
+        let (applied, rejected) = (id_header(node, 1).await, id_header(node, 2).await);
+        let first = post_batch(node, &applied, &batch).await;
+        assert_eq!(first.0, 200, "{first:?}");
+        let version = version_of(node, key_in(4)).await;
+        call(node, put(key_in(3), None)).await.expect("there is no quota");
+        set_quota(node, key_in(4), 0).await;
+        assert_eq!(post_batch(node, &applied, &batch).await, first);
+        assert_ne!(version_of(node, key_in(3)).await, 0);
+
+        let (_, body) = post_batch(node, &rejected, &batch).await;
+        assert_eq!(body.matches("QUOTA_EXCEEDED").count(), 1, "{body}");
+        assert_eq!(version_of(node, key_in(3)).await, 0);
+        assert_eq!(version_of(node, key_in(4)).await, version);
+
+        call(node, put(key_in(3), None)).await.expect("the key has no quota");
+        set_quota(node, key_in(4), u64::MAX).await;
+        let (status, body) = post_batch(node, &rejected, &batch).await;
+        assert_eq!(status, 200, "{body}");
+        assert_ne!(version_of(node, key_in(3)).await, 0);
+        assert!(version_of(node, key_in(4)).await > version);
     });
 }
 

@@ -45,8 +45,19 @@ pub(super) fn with_planned_node<F: Future<Output = ()> + 'static>(
     plan: &Plan,
     script: impl FnOnce(NodeClient) -> F + 'static,
 ) {
+    with_capped_node(seed, plan, None, script);
+}
+
+/// Like [`with_planned_node`], with an optional limit on the feature version.
+pub(super) fn with_capped_node<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    plan: &Plan,
+    feature_version_max: Option<u32>,
+    script: impl FnOnce(NodeClient) -> F + 'static,
+) {
     let simulation = Simulation::new(seed, plan.options());
     let cluster = Cluster::new(&simulation, plan);
+    cluster.feature_version_max.set(feature_version_max);
     cluster.boot_on(0, plan.cores_max);
     let (address, client) = (cluster.addresses().remove(0), simulation.add_host("client"));
     simulation.block_on(client, move |runtime| async move {

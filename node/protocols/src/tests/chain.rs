@@ -52,7 +52,7 @@ fn sample(kind: FrameKind) -> Message {
         FrameKind::ReceiveJobs => message!(ReceiveJobs, queue: key, visibility_ms: 30_000),
         FrameKind::ListQueues => message!(ListQueues, queue: key),
         FrameKind::PeekJobs => message!(PeekJobs, queue: key),
-        FrameKind::GetJob => message!(GetJob, queue: key, id: "job".into()),
+        FrameKind::GetJob => message!(GetJob, queue: key, id: "0".repeat(32)),
         FrameKind::ChangeQueue => {
             message!(ChangeQueue, queue: key, change: Some(redrive), cursor_first: true)
         }

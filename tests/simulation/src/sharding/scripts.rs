@@ -15,9 +15,9 @@ use krita_runtime::sim::Random;
 use kritaclient::protocol::call::Attempt;
 use kritaclient::protocol::message::{Request, Response};
 
-use crate::idempotency::send_http;
+use crate::idempotency::{send_http, without_shards};
 use crate::plan::Plan;
-use crate::single_node::{LIMIT, NodeClient, with_planned_node};
+use crate::single_node::{LIMIT, NodeClient, with_capped_node};
 
 const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 200;
@@ -102,8 +102,8 @@ pub fn batch_is_applied_once_in_a_divided_slice() {
     });
 }
 
-/// A REST batch with a request id or an idempotency key is applied once, and a retry returns the same response, whether
-/// its two slices are sent in one request or in two. A failed condition fails only its own slice.
+/// A REST batch with a request id or an idempotency key is applied once, and a retry returns the same outcomes, whether
+/// its two slices are sent in one request or in two. A failed condition fails only its own write.
 pub fn batch_is_applied_once_however_its_slices_are_bundled() {
     run(async |node| {
         call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
@@ -148,17 +148,18 @@ pub fn batch_is_applied_once_however_its_slices_are_bundled() {
                 }
             }
             for (header, operations, first) in &sent {
-                assert_eq!(&post_batch(node, header, operations).await, first, "round {round}: {header}");
+                let retry = post_batch(node, header, operations).await;
+                assert_eq!(outcomes(&retry), outcomes(first), "round {round}: {header}");
             }
             if round == 1 {
                 // A node of an earlier release retries the first batch of this round with one request per slice.
                 let add =
                     v1::OperationAdd { key: key_in(4), delta: 1, return_value: true, ..Default::default() };
                 let retry = batch(&[Operation::Add(add)], new_id(node, 4).await);
-                assert_eq!(call!(node, Batch -> Batch, retry).results[0].value, "6");
+                assert_eq!(call!(node, Batch -> Batch, retry).results[0].value, "7");
             }
         }
-        for (quarter, sum) in [(1, "18"), (4, "15")] {
+        for (quarter, sum) in [(1, "18"), (4, "18")] {
             assert_eq!(
                 call!(node, Get -> Get, v1::Get { key: key_in(quarter), ..Default::default() }).value,
                 sum
@@ -167,7 +168,7 @@ pub fn batch_is_applied_once_however_its_slices_are_bundled() {
     });
 }
 
-/// Every kind of REST batch with an idempotency key is applied once, and a retry returns the same response. That holds
+/// Every kind of REST batch with an idempotency key is applied once, and a retry returns the same outcomes. That holds
 /// whether its slice is divided at the first attempt or at a retry.
 pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
     run(async |node| {
@@ -199,7 +200,8 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
                 sent.push((header, operations, response));
             }
             for (header, operations, first) in &sent {
-                assert_eq!(&post_batch(node, header, operations).await, first, "round {round}: {operations}");
+                let retry = post_batch(node, header, operations).await;
+                assert_eq!(outcomes(&retry), outcomes(first), "round {round}: {operations}");
             }
         }
         let counter = call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() });
@@ -253,9 +255,16 @@ pub fn wait_continues_across_a_merge() {
 }
 
 pub(crate) fn run(script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
+    run_capped(None, script);
+}
+
+pub(crate) fn run_capped(
+    feature_version_max: Option<u32>,
+    script: impl AsyncFnOnce(&mut NodeClient) + 'static,
+) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 2, 2, 64 << 20);
-    with_planned_node(7, &plan, |mut node| async move { script(&mut node).await });
+    with_capped_node(7, &plan, feature_version_max, |mut node| async move { script(&mut node).await });
 }
 
 pub(crate) async fn call(node: &mut NodeClient, request: Request) -> Result<Response, ErrorCode> {
@@ -340,6 +349,11 @@ pub(crate) async fn post_batch(node: &NodeClient, header: &str, operations: &str
     let head = format!("POST /v1/batch HTTP/1.1\r\n{header}\r\ncontent-type: application/json");
     let body = format!(r#"{{"operations":[{operations}]}}"#);
     send_http(&node.runtime, &node.address, &head, &body).await.expect("the node responds")
+}
+
+/// The part of a batch's response that no split or merge may change.
+fn outcomes((status, body): &(u16, String)) -> (u16, String) {
+    (*status, without_shards(body))
 }
 
 /// Returns a key in one quarter of the ring. The quarters are numbered from 1.

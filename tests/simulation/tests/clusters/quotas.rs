@@ -34,3 +34,8 @@ fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
 fn divided_batch_is_rejected_as_a_whole() {
     quotas::divided_batch_is_rejected_as_a_whole();
 }
+
+#[test]
+fn divided_batch_loses_only_its_rejected_write() {
+    quotas::divided_batch_loses_only_its_rejected_write();
+}
