@@ -8,7 +8,8 @@
 //!
 //! Nothing is lost without a flag: a duplicate key needs `--last-wins`, and replacing a value needs
 //! `--overwrite`. A file is compared with the cluster before its first write, and stdin before each chunk. The puts are
-//! conditional too: on the key's absence, or, with `--last-wins`, on the version at which it held one of the input's rows.
+//! conditional too: on the key's absence, or, with `--last-wins`, on the version at which it held one of the input's
+//! rows.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -2,8 +2,8 @@
 //!
 //! Any node serves these requests and merges the shards, so the client keeps only a cursor, and the
 //! snapshot that a node may have opened for a loop. The driver sends each
-//! request as a [read](crate::protocol::call::CallKind::Read) to any shard, and passes the reply back. After an error the
-//! state is unchanged, so the driver may send the request again.
+//! request as a [read](crate::protocol::call::CallKind::Read) to any shard, and passes the reply back. After an error
+//! the state is unchanged, so the driver may send the request again.
 
 use std::collections::BTreeSet;
 

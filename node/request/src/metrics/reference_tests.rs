@@ -7,7 +7,8 @@ use super::table::{BUCKETS_US, METRICS, Metric};
 const HEAD: &str = "\
 # Metrics
 
-<!-- Generated from node/request/src/metrics/table.rs by `KRITA_BLESS=1 cargo test -p krita-node-request metrics_reference`. -->
+<!-- Generated from node/request/src/metrics/table.rs by \
+`KRITA_BLESS=1 cargo test -p krita-node-request metrics_reference`. -->
 
 Every node serves its own metrics at `GET /metrics`, in the Prometheus text format. The request needs a token with the
 `monitor` permission. `GET /metrics?detail=shards` adds one series per shard for the `krita_shard_*` metrics.
