@@ -173,7 +173,7 @@ fn copies_replace_all_cells_of_a_spread_counter(world: &World) {
 #[test]
 fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
     let world = World::start("mail/");
-    let (client, queue) = (&world.client, world.client.queue("mail"));
+    let queue = world.client.queue("mail");
     queue.send_json("hello").unwrap();
     assert_eq!(queue.info().unwrap().counts.unwrap().ready, 1);
     world.cluster.control(1, &["backup", "create", world.directory.path().to_str().unwrap()]).expect(OK);
@@ -185,11 +185,15 @@ fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
     }
     assert!(copy(&["--mix", "--skip-queues", "--yes"]).expect(OK).text().contains("restored 5 keys"));
     let pause = world.contents().keys().find_map(|key| krita_proto::queue_restore::pause_key(key)).unwrap();
-    client.put(pause.clone(), "").unwrap();
+    // Only a tool may write the key that an interrupted restore leaves.
+    let mut options = world.cluster.client_options();
+    options.unguarded = true;
+    let tool = Client::connect(options).unwrap();
+    tool.put(pause.clone(), "").unwrap();
     world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
     assert!(!world.contents().contains_key(&pause));
 
-    client.put(pause.clone(), "").unwrap();
+    tool.put(pause.clone(), "").unwrap();
     assert_eq!(queue.purge(kritaclient::v1::PurgeScope::Jobs).unwrap(), 1);
     world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
     assert!(world.contents().contains_key(&krita_proto::queue_restore::restored_key(&pause).unwrap()));

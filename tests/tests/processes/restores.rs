@@ -248,7 +248,10 @@ fn advancing_versions_far_into_the_future_requires_admin_permission() {
     assert!(matches!(writer.change_cluster(advance(far_ahead)), Err(kritaclient::Error::Denied(_))));
 
     // The writer therefore cannot keep the versions of such a backup from being repeated.
-    let admin = kritaclient::blocking::Client::connect(cluster.client_options()).unwrap();
+    // The admin is unguarded, because it reads while the restore is unfinished.
+    let mut options = cluster.client_options();
+    options.unguarded = true;
+    let admin = kritaclient::blocking::Client::connect(options).unwrap();
     admin.change_cluster(advance(far_ahead)).unwrap();
     cluster.client(1, &["put", "key", "1"]).expect(OK);
     let directory = TestDirectory::new("restores");
