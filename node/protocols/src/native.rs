@@ -184,7 +184,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
         while !self.lifecycle.is_ending() {
             match receiver.receive_if(&memory, &admit).await {
                 Ok(Received::Frame(mut frame, reservation)) => {
-                    let request = decode(&session, &frame);
+                    let mut request = decode(&session, &frame);
                     if let Some(floor) = floor_of(&session, &mut frame, &request)
                         && (session.peer.is_none() || self.member_number(&session).is_some())
                         && std::mem::replace(&mut last_floor, floor) != floor
@@ -195,10 +195,11 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
                         }
                     }
                     session.reserved.set(reservation);
-                    match request {
+                    match &mut request {
                         // Boxed, so that the task of every connection does not carry these futures.
                         Some(Ok(Request { message: Message::Bundle(bundle), .. })) => {
-                            Box::pin(self.on_bundle(&mut session, &frame, *bundle)).await;
+                            let bundle = std::mem::take(&mut **bundle);
+                            Box::pin(self.on_bundle(&mut session, &frame, bundle)).await;
                         }
                         None if frame.kind == FrameKind::Tunnel => {
                             session.reserved.take();
@@ -260,14 +261,16 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     }
 
     #[inline]
-    fn on_frame(&self, session: &Session, frame: Frame, request: Decoded) {
+    fn on_frame(&self, session: &Session, frame: Frame, request: &mut Decoded) {
         let (kind, bytes, ticket) = (frame.kind, frame.body.len(), frame.correlation);
         match request {
             Some(Ok(request)) => match self.admit_from_peer(session, &frame) {
                 Ok(()) => self.submitter.submit(session, request, bytes, ticket),
                 Err(failure) => self.chain.refuse(session, kind, ticket, &failure),
             },
-            Some(Err(failure)) => self.chain.refuse_malformed(session, (kind, bytes), ticket, failure),
+            Some(Err(failure)) => {
+                self.chain.refuse_malformed(session, (kind, bytes), ticket, failure.clone())
+            }
             None => self.on_other_frame(session, frame),
         }
     }
@@ -330,8 +333,8 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
         let Some((gathering, requests)) = begun else { return };
         let connection_sink = std::mem::replace(&mut session.sink, gathering);
         for (count, part) in (1u32..).zip(requests) {
-            let request = decode(session, &part);
-            self.on_frame(session, part, request);
+            let mut request = decode(session, &part);
+            self.on_frame(session, part, &mut request);
             if count.is_multiple_of(FRAMES_PER_TURN) {
                 self.runtime.pause().await;
             }

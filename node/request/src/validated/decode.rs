@@ -59,11 +59,14 @@ impl ShardRequest {
             if let Message::ClusterChange(change) = message { index::stored_form(change) } else { None };
         let rewritten = rewritten.map(Message::ClusterChange);
         let message = rewritten.as_ref().unwrap_or(message);
-        Some(check(message, header.identity.as_deref(), ring, timeout_default)?.and_then(|mut request| {
-            let bytes = message.encoded_len();
+        let mut checked = check(message, header.identity.as_deref(), ring, timeout_default);
+        if let Some(Ok(request)) = &mut checked {
+            // A small frame cannot grow to the limit when it is encoded again, so it need not be measured.
+            let small = header.frame_bytes.filter(|bytes| *bytes <= MESSAGE_BYTES_MAX / 16);
+            let bytes = small.unwrap_or_else(|| message.encoded_len());
             if bytes > MESSAGE_BYTES_MAX && !header.forwarded {
                 let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
-                return Err(Failure::invalid(reason));
+                return Some(Err(Failure::invalid(reason)));
             }
             // Keys and values keep their whole frame in memory, and its size decides whether it names its tenant.
             request.bytes = header.frame_bytes.unwrap_or(bytes);
@@ -79,8 +82,8 @@ impl ShardRequest {
             request.trace.clone_from(&header.trace);
             request.forwarded = header.forwarded;
             request.set_tenant(header.tenant);
-            Ok(request)
-        }))
+        }
+        checked
     }
 
     /// A request without a header or a message, which cannot be forwarded.

@@ -187,18 +187,19 @@ impl Chain {
         let charge = self.throttle.charge(request, || backend.ring()).map_err(Refusal::Rate)?;
         // Validation builds the write with its fingerprint, so the fingerprint comes first. Nothing is bound until step
         // 6.
-        let checked = idempotency::identify(&self.meta, request).and_then(|binding_timeout_ms| {
-            let work = self.check(backend, request)?;
-            self.authorizer.guard(request.header.guard, &request.message)?;
-            Ok((work, binding_timeout_ms))
-        });
-        match checked {
-            Ok((work, binding_timeout_ms)) => Ok(Admitted { work, charge, binding_timeout_ms }),
-            Err(failure) => {
-                self.on_failed_check(request, audited, charge, &failure);
-                Err(Refusal::Failed(failure))
-            }
-        }
+        let failure = match idempotency::identify(&self.meta, request) {
+            // The work is large, so it is moved only once.
+            Ok(binding_timeout_ms) => match self.check(backend, request) {
+                Ok(work) => match self.authorizer.guard(request.header.guard, &request.message) {
+                    Ok(()) => return Ok(Admitted { work, charge, binding_timeout_ms }),
+                    Err(failure) => failure,
+                },
+                Err(failure) => failure,
+            },
+            Err(failure) => failure,
+        };
+        self.on_failed_check(request, audited, charge, &failure);
+        Err(Refusal::Failed(failure))
     }
 
     /// Steps 3 to 5.

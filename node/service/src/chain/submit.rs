@@ -52,17 +52,17 @@ impl<B: Backend> Submitter<B> {
 
     /// Checks and executes a request that has taken `bytes` on its connection, and responds under `ticket`.
     #[inline]
-    pub fn submit(&self, from: &impl Connection, mut request: Request, bytes: usize, ticket: u64) {
+    pub fn submit(&self, from: &impl Connection, request: &mut Request, bytes: usize, ticket: u64) {
         let (chain, kind) = (&self.chain, request.message.kind());
-        let (front_end, audited) = match is_from_node(&request) {
+        let (front_end, audited) = match is_from_node(request) {
             true => (FrontEnd::Peer, Audited::Part),
             false => (FrontEnd::Native, Audited::From(from.origin())),
         };
-        let span = if request.header.trace.is_some() { chain.begin_span(&request) } else { None };
+        let span = if request.header.trace.is_some() { chain.begin_span(request) } else { None };
         let measure = |request: &Request| {
             Some(chain.metrics.begin(front_end, &request.message)?.by(request.header.caller.tenant()))
         };
-        let Admitted { mut work, charge, .. } = match chain.admit(&self.backend, &mut request, audited) {
+        let Admitted { mut work, charge, .. } = match chain.admit(&self.backend, request, audited) {
             Ok(admitted) => admitted,
             Err(Refusal::Rate(rejection)) => {
                 return chain.reject_for_rate(
@@ -75,24 +75,24 @@ impl<B: Backend> Submitter<B> {
             }
             Err(Refusal::Failed(failure)) => {
                 let responder = Responder::new(traced(span, from.plain_sink()), ticket, false);
-                return responder.measured(measure(&request)).fail(&failure);
+                return responder.measured(measure(request)).fail(&failure);
             }
         };
         let mut sink = from.sink(kind, bytes);
         if let Some(charge) = charge {
             sink = charge_response(sink, charge);
         }
-        if is_long_poll(&request) {
+        if is_long_poll(request) {
             // A long poll audits its own end, which its permission may not outlast.
             request.header.caller = request.header.caller.clone().at(from.origin());
-        } else if !is_from_node(&request) && chain.auditor.covers(&request.message) {
-            sink = chain.audit_response(sink, &request, from.origin());
+        } else if !is_from_node(request) && chain.auditor.covers(&request.message) {
+            sink = chain.audit_response(sink, request, from.origin());
         }
         if let (Some(span), Work::Shard(validated)) = (&span, &mut work) {
             span.adopt(validated);
         }
-        let reply = Reply { sink: traced(span, sink), ticket, measured: measure(&request) };
-        chain.dispatch(&self.backend, &request, work, reply);
+        let reply = Reply { sink: traced(span, sink), ticket, measured: measure(request) };
+        chain.dispatch(&self.backend, request, work, reply);
     }
 }
 
