@@ -12,14 +12,15 @@ use serde_json::{Value, json};
 
 use super::driver::{Driver, Program, REPLY_MAX};
 
-/// The calls of one measurement. As many come before it, in which the client learns the leaders.
+/// The calls of one interval. As many come first, in which the client learns the leaders. A job's partition is random,
+/// and with it the number of shards in a checkout, so fewer calls would give a noisy mean.
 const CALLS: usize = 40;
 
-/// A measurement is divided into this many intervals, and each count is their median. That omits what the cluster does
+/// A measurement has this many equal intervals, and each count is their median. That omits what the cluster does
 /// now and then by itself, such as moving a leader or closing the partitions of a queue.
-const INTERVALS: usize = 5;
+const INTERVALS: usize = 3;
 
-/// The cluster's steady work per call, such as the sweeps of idempotency records: two entries in an interval.
+/// The cluster's steady work per call, such as the sweeps of idempotency records.
 const MARGIN: f64 = 0.25;
 
 /// How many payments compete for one balance.
@@ -104,17 +105,16 @@ impl Caller<'_> {
 
     fn measure(&self, workload: Workload) -> Cost {
         (0..CALLS).for_each(|number| workload(self, number));
-        let calls = CALLS / INTERVALS;
         let mut totals = vec![Cost::so_far(self.nodes)];
-        for first in (0..CALLS).step_by(calls) {
-            (first..first + calls).for_each(|number| workload(self, number));
+        for _ in 0..INTERVALS {
+            (0..CALLS).for_each(|number| workload(self, number));
             totals.push(Cost::so_far(self.nodes));
         }
         let per_call = |count: fn(Cost) -> f64| {
             let mut counts: Vec<f64> =
                 totals.windows(2).map(|pair| count(pair[1]) - count(pair[0])).collect();
             counts.sort_by(f64::total_cmp);
-            counts[INTERVALS / 2] / calls as f64
+            counts[INTERVALS / 2] / CALLS as f64
         };
         Cost {
             entries: per_call(|cost| cost.entries),
